@@ -6,7 +6,7 @@ Each source has the same history: one row is updated from `before` to `after`.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -61,9 +61,10 @@ class History:
         return self.before | {self.key: AFTER}
 
 
-def with_raft_log(made: Path) -> Path:
+def with_raft_log(made: Path, end_key: bytes = b"") -> Path:
     """Return a data directory with the records of `made`, which is its Region's only voter."""
-    left = left_of(made.with_name("left"), 1, region_of(VOTERS[0]), [(6, None)], commit=6)
+    region = replace(region_of(VOTERS[0]), end=end_key)
+    left = left_of(made.with_name("left"), 1, region, [(6, None)], commit=6)
     db = rocksdict.Rdict(
         str(made), rocksdict.Options(raw_mode=True), access_type=rocksdict.AccessType.read_only()
     )

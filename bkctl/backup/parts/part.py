@@ -537,8 +537,8 @@ def _plan_share(source: StoreSource, setup: BackupSetup, quorum: Quorum, own: Pl
 def _has_schemas(request: BackupRequest, scope: Scope) -> bool:
     # The TiDB meta keys may be backed up by another store.
     asked = (CoveredKeys(scope.window, 0),)
-    is_plain = request.schemas is not False and request.cipher is None
-    return is_plain and is_for_tables(scope.kind, scope.api_version, asked)
+    is_wanted = request.schemas is not False
+    return is_wanted and is_for_tables(scope.kind, scope.api_version, asked)
 
 
 def _unchanged(brange: BackupRange) -> FinishedRange:

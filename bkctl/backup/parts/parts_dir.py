@@ -11,7 +11,8 @@
     <backup>/parts-done/unchanged-4/*     checkpoints of ranges without changes
 
 The names of the SST files start with the store ID. The files above are removed when the backup is
-sealed.
+published. In an encrypted backup, the states, reports, tables and checkpoints are encrypted and
+authenticated (`bkctl.repository.backup_dir.sealed_claim`).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import cached_property
 
 from msgspec import Struct
 
@@ -31,15 +33,17 @@ from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
     keep_checkpoints,
     read_checkpoints,
+    run_seal,
     write_checkpoints,
 )
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.sealed_claim import RunSeal
 from bkctl.repository.backupmeta.names import META_NAME, PARTS_DONE_FOLDER, PARTS_FOLDER
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
-from bkctl.storage.stored import open_stored
+from bkctl.storage.stored import StoredObject, open_stored
 
 _OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock|joined)")
 _MAX_REPORT_BYTES = 1 << 28
@@ -94,11 +98,11 @@ class PartsFolder:
         where = f"{self.backup_dir.where}: {PARTS_FOLDER}/store-{store_id}.state"
         try:
             with open_stored(self.storage, name, MAX_STATE_BYTES) as stored:
-                digest = read_digest(stored, where)
+                digest = read_digest(stored, where)  # Of a sealed file, this has the nonce.
                 # States are polled while waiting for other stores, so avoid parsing them again.
                 if store_id in self._read and self._read[store_id][0] == digest:
                     return self._read[store_id][1]
-                state = read_state(stored, where)
+                state = read_state(self._unsealed(stored, name, where), where)
         except NotFoundError:
             return None
         if state.store_id != store_id:
@@ -121,7 +125,7 @@ class PartsFolder:
 
     def write_state(self, state: PartState) -> None:
         """Save or replace the Raft state of a store's Regions, for the other stores to read."""
-        self.storage.write(self._object(f"store-{state.store_id}.state"), state.encode())
+        self._write(f"store-{state.store_id}.state", state.encode())
 
     def lock(
         self, store_id: int, command: str, notify: Callable[[str], None], wait: float = 0.0
@@ -149,12 +153,15 @@ class PartsFolder:
         """Record the key ranges that `--filter` selects."""
         ranges = tuple((each.start_key, each.end_key) for each in keys.ranges)
         data = encode(_TableKeys(ranges))
-        self.storage.write(self._object(_TABLES), _checksum(data) + data)
+        self._write(_TABLES, _checksum(data) + data)
 
     def read_table_keys(self) -> KeySet | None:
         """Return the key ranges that `--filter` selects, or None if no intact record has them."""
+        name = self._object(_TABLES)
         try:
-            stored = self.storage.read(self._object(_TABLES), _MAX_REPORT_BYTES)
+            stored = self.storage.read(name, _MAX_REPORT_BYTES)
+            if self._seal is not None:
+                stored = self._seal.unseal(stored, name) or b""
             data = stored.partition(b"\n")[2]
             if stored != _checksum(data) + data:
                 return None
@@ -181,14 +188,14 @@ class PartsFolder:
 
     def write_report(self, store_id: int, report: Report) -> None:
         """Save the report of a store's latest `--part` backup attempt, for `bkctl seal` to read."""
-        self.storage.write(self._object(f"store-{store_id}.report.json"), report.to_json())
+        self._write(f"store-{store_id}.report.json", report.to_json())
 
     def read_report(self, store_id: int) -> Report | None:
         """Return the report of a store's latest `--part` attempt, or None if missing or corrupt."""
         name = self._object(f"store-{store_id}.report.json")
         try:
             with open_stored(self.storage, name, _MAX_REPORT_BYTES) as stored:
-                return Report.read(stored.stream(), name)
+                return Report.read(self._unsealed(stored, name, name).stream(), name)
         except (NotFoundError, CorruptionError):
             return None
 
@@ -240,6 +247,21 @@ class PartsFolder:
             or (info.name not in wanted and parse_origin(info.name) is not None)
         ]
         self.backup_dir.discard(others)
+
+    @cached_property
+    def _seal(self) -> RunSeal | None:
+        return run_seal(self.storage, self.name)
+
+    def _write(self, file_name: str, data: bytes) -> None:
+        name = self._object(file_name)
+        self.storage.write(name, self._seal.seal(data, name) if self._seal else data)
+
+    def _unsealed(self, stored: StoredObject, name: str, where: str) -> StoredObject:
+        if self._seal is None:
+            return stored
+        if (data := self._seal.unseal(stored.stream().take(stored.size), name)) is None:
+            raise CorruptionError(f"{where}: the file is corrupt, or belongs to another backup")
+        return StoredObject.of_bytes(data)
 
     def _belongs_to_store(self, store_id: int, name: str) -> bool:
         inner = name.removeprefix(f"{self.name}/")

@@ -17,7 +17,7 @@ from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
-from bkctl.backup.parts.settings import ROUND_SETTING
+from bkctl.backup.parts.settings import ROUND_SETTING, check_sealed_settings
 from bkctl.backup.parts.state import PartState, settings_digest
 from bkctl.backup.publish.resume import build_resume_settings, check_same_settings
 from bkctl.backup.request import BackupRequest
@@ -27,6 +27,7 @@ from bkctl.process.events import Routine
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_selection import CandidateStore
+from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
 from bkctl.repository.catalog.summary import settings_in
 from bkctl.source.checkpoints import claim_info
@@ -263,12 +264,14 @@ def _claim(folder: PartsFolder, settings: Mapping[str, object]) -> None:
     _refuse_sealed(folder)
     if backup_dir.read_claim() is None:
         try:
-            backup_dir.claim(claim_info("backup --part", settings))
+            claim = claim_info("backup --part", settings)
+            backup_dir.claim(seal_claim(claim, folder.name, folder.storage.meta_cipher))
             return
         except UsageError:
             if backup_dir.read_claim() is None:
                 raise
     check_same_settings(backup_dir, settings)
+    check_sealed_settings(backup_dir, backup_dir.read_claim() or b"")
 
 
 def _refuse_sealed(folder: PartsFolder) -> None:

@@ -557,12 +557,13 @@ class _Sealing:
                 saw_damage=self._folder.has_damage()
                 or bool(replica_findings(storage, settings.cluster_id, self._notify)),
             )
-        asks = settings.all.get("schemas") is not False and not settings.all.get("crypter.method")
+        asks = settings.all.get("schemas") is not False
         if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
             meta, notes = with_schemas(
                 self._folder.backup_dir,
                 meta,
                 report.covered or (),
+                self._folder.storage.meta_cipher,
                 wanted=TableFilter.of_recorded(settings.tables),
                 notify=self._notify,
             )

@@ -11,8 +11,10 @@ from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.state import settings_digest
 from bkctl.codec.json_struct import Count, Hex, convert
 from bkctl.errors import CorruptionError, OutageError, ReadError, UsageError
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange
-from bkctl.repository.backupmeta.names import PART_SETTING
+from bkctl.repository.backup_dir.sealed_claim import run_id_in
+from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, PART_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.storage.base import DeniedError
 from bkctl.store.datadir.store_ident import has_plain_keys
@@ -91,6 +93,7 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
             f"cannot seal {backup_dir.where}: it was not started with --part; resume it with "
             "bkctl backup --resume, or remove it with bkctl prune"
         )
+    check_sealed_settings(backup_dir, claim)
     try:
         return _parse(settings)
     except ValueError:
@@ -100,15 +103,39 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
         ) from None
 
 
+def check_sealed_settings(backup_dir: BackupDir, claim: bytes) -> None:
+    """Raise UsageError unless the key, or its absence, fits a `--part` backup's `claim`."""
+    cipher, recorded = backup_dir.storage.meta_cipher, settings_in(claim).get(KEY_CHECK_SETTING)
+    if recorded and (cipher is None or cipher.check_value != recorded):
+        raise UsageError(
+            f"{backup_dir.where} is encrypted{' with another key' if cipher else ''}; specify "
+            "the --crypter.method and --crypter.key-file that bkctl backup --part was given"
+        )
+    if cipher is not None and not recorded:
+        raise UsageError(
+            f"{backup_dir.where} was started without encryption; remove the --crypter.* options, "
+            "or back up the stores again with a different --name"
+        )
+    if cipher is not None and not run_id_in(claim):
+        raise UsageError(
+            f"{backup_dir.where}: its settings (backup.lock) were altered, or written by an "
+            "earlier release; upgrade bkctl on all hosts, and back up the stores again with a "
+            "different --name"
+        )
+
+
 def find_round_settings(parts_folder: PartsFolder) -> PartSettings | None:
     """Return the settings of a `--part` backup whose end timestamp the first store chose.
 
-    Return None for any other backup, and if the settings are corrupt or unreadable.
+    Return None for any other backup, and if the settings are corrupt or unreadable, or if there
+    is a key that does not authenticate them.
     """
     try:
         claim = parts_folder.backup_dir.read_claim()
         parsed = parse_claim(claim)
         if claim is None or parsed is None or parsed.is_deleted:
+            return None
+        if parts_folder.storage.meta_cipher is not None and not run_id_in(claim):
             return None
         settings = settings_in(claim)
         return _parse(settings) if ROUND_SETTING in settings else None

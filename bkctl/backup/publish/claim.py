@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 
 from bkctl.backup.incremental.admission import sites_of
 from bkctl.backup.publish.report import capture_lineages
@@ -10,11 +10,15 @@ from bkctl.backup.publish.resume import (
     BY_TABLE,
     build_resume_settings,
     check_same_settings,
+    lacks_seal,
     lost_settings,
+    reseal_claim,
     was_any_store_reverted,
 )
 from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.report import StoreLineage
+from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.source.model.context import ReadPlan
 
@@ -35,11 +39,12 @@ def claim_directory(setup: BackupSetup, read: ReadPlan, notify: Callable[[str], 
         settings |= lost_settings((*read.lost, *read.uncertain))
     if not setup.resumes:
         lineages = capture_lineages(setup)
-        sites = {each.store_id: each.site for each in sites_of(setup.stores)}
-        path = str(setup.stores.path)
-        backup_dir.claim(claim_info("backup", settings, lineages, store=path, sites=sites))
+        claim = _new_claim(setup, settings, lineages)
+        backup_dir.claim(seal_claim(claim, setup.name, setup.storage.meta_cipher))
         return Claimed(backup_dir, [], lineages)
     check_same_settings(backup_dir, settings)
+    if lacks_seal(backup_dir):
+        reseal_claim(backup_dir, _new_claim(setup, settings, capture_lineages(setup)))
     was_reverted = was_any_store_reverted(backup_dir.read_claim(), setup.stores)
     if was_reverted:
         notify(
@@ -56,3 +61,10 @@ def claim_directory(setup: BackupSetup, read: ReadPlan, notify: Callable[[str], 
         written_at=max(source.written_at for source in setup.stores.sources),
     )
     return Claimed(backup_dir, finished, () if finished else capture_lineages(setup))
+
+
+def _new_claim(
+    setup: BackupSetup, settings: Mapping[str, object], lineages: Iterable[StoreLineage]
+) -> bytes:
+    sites = {each.store_id: each.site for each in sites_of(setup.stores)}
+    return claim_info("backup", settings, lineages, store=str(setup.stores.path), sites=sites)

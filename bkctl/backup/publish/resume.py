@@ -147,13 +147,18 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
             )
 
 
+def lacks_seal(backup_dir: BackupDir) -> bool:
+    """Return whether there is a key, which does not authenticate the backup's backup.lock."""
+    return backup_dir.storage.meta_cipher is not None and not run_id_in(backup_dir.read_claim())
+
+
 def reseal_claim(backup_dir: BackupDir, claim: bytes) -> None:
     """Replace a resumed encrypted backup's backup.lock with `claim`, unless it is authenticated.
 
     That is so if an earlier release has started the backup. Its checkpoints are then not used.
     """
     storage = backup_dir.storage
-    if storage.meta_cipher is not None and not run_id_in(backup_dir.read_claim()):
+    if lacks_seal(backup_dir):
         sealed = seal_claim(claim, backup_dir.name, storage.meta_cipher)
         storage.write(backup_dir.object_name(LOCK_NAME), sealed)
 

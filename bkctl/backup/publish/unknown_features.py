@@ -40,6 +40,7 @@ def with_unknown_features(
     if storage.discards:
         return report
     before, cipher = (base and base.unknown) or Unknown(), request.cipher if request else None
+    cipher = cipher or storage.meta_cipher
     own = [each for each in files if SCHEMA_KEYS.meets(each.keys)]
     is_archive = request is not None and request.storage.is_archive
     count, example = before.tables, ""

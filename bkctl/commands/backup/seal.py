@@ -10,6 +10,7 @@ import typer
 
 from bkctl.commands.backup.log import log_ending
 from bkctl.commands.framework import declare as options
+from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.hooks import Hooks
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
@@ -30,7 +31,7 @@ First run bkctl backup --part on each store's machine. All per-store backups mus
 cluster, time range and options. For each Region, seal selects a replica from the recorded Raft
 states, and checks that its store backed up the Region in that state. Files are verified by their
 hashes. If anything is missing, the backup is not published, and seal prints the command to run for
-each affected store. It is safe to run seal again.
+each affected store. It is safe to run seal again. An encrypted backup needs its key.
 
 \b
 Example:
@@ -62,6 +63,7 @@ def seal(
     repository: Repository,
     allow_gaps: options.AllowGaps = False,
     wait_lock: WaitLock = None,
+    encryption: Encryption,
     hooks: Hooks,
     group_readable: GroupReadable = False,
     output: Output,
@@ -73,7 +75,7 @@ def seal(
     with OutcomeReporter("backup", hooks, failed) as watch:
         from bkctl.backup.parts.seal import seal as seal_parts
 
-        with repository.open() as storage:
+        with repository.open(encryption.cipher()) as storage:
             outcome = seal_parts(
                 storage,
                 name,

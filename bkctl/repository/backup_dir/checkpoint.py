@@ -15,6 +15,8 @@ the backup is published. A per-store backup keeps its records in its own directo
 of the Region replica that each range was read from (`as_of`). An `unchanged` range has no files,
 because the base backup has its data.
 
+An encrypted backup's records are sealed for its run, and named after a keyed digest.
+
 An older form holds a single range without the "ranges" wrapper, in a file named after the SHA-256
 of the range's raw start key. Such records are read and left unchanged. The run that wrote them may
 have read the store without its Raft log.
@@ -30,6 +32,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.json_struct import Count, Hex, decode, encode
 from bkctl.mvcc.format.lock import DecidedLock
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.sealed_claim import RunSeal
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.storage.base import Storage, is_valid_name, map_concurrently
@@ -88,6 +92,13 @@ class _Ranges(Struct, frozen=True):
     ranges: tuple[FinishedRange, ...]
 
 
+def run_seal(storage: Storage, backup_name: str) -> RunSeal | None:
+    """Return what seals the working files of an unfinished backup, or None without a key."""
+    if (cipher := storage.meta_cipher) is None:
+        return None
+    return RunSeal(cipher, BackupDir(storage, backup_name).read_claim())
+
+
 def write_checkpoints(
     storage: Storage,
     backup_name: str,
@@ -98,11 +109,12 @@ def write_checkpoints(
 
     Return the object names of the files. Writing the same ranges again is harmless.
     """
+    seal = run_seal(storage, backup_name)
 
     def write(ranges: list[FinishedRange]) -> str:
         data = encode(_Ranges(tuple(replace(each, record=None) for each in ranges)))
-        name = f"{backup_name}/{folder}{_file_name(data)}"
-        storage.write(name, data)
+        name = f"{backup_name}/{folder}{_file_name(data, seal)}"
+        storage.write(name, seal.seal(data, name) if seal else data)
         return name
 
     return set(map(write, _group_into_records(finished)))
@@ -155,14 +167,17 @@ def read_checkpoints(
     An invalid record is skipped, so its ranges are backed up again.
     """
     names = [info.name for info in storage.list(f"{backup_name}/{folder}")]
-    records = map_concurrently(lambda name: _read(storage, name), names)
+    seal = run_seal(storage, backup_name) if names else None
+    records = map_concurrently(lambda name: _read(storage, name, seal), names)
     found = [finished for record in records for finished in record]
     return sorted(found, key=lambda finished: finished.start_key)
 
 
-def _read(storage: Storage, name: str) -> list[FinishedRange]:
+def _read(storage: Storage, name: str, seal: RunSeal | None) -> list[FinishedRange]:
     data = storage.read(name, _MAX_RECORD)
-    is_alone = not name.endswith(_file_name(data))
+    if seal is not None:
+        data = seal.unseal(data, name) or b""
+    is_alone = not name.endswith(_file_name(data, seal))
     try:
         if is_alone:
             found: tuple[FinishedRange, ...] = (decode(data, FinishedRange, _MAX_VALUES),)
@@ -172,14 +187,15 @@ def _read(storage: Storage, name: str) -> list[FinishedRange]:
         return []
     if any("/" in f.name or not is_valid_name(f.name) for each in found for f in each.files):
         return []
-    if is_alone and not name.endswith(_file_name(found[0].start_key)):
+    if is_alone and not name.endswith(_file_name(found[0].start_key, seal)):
         return []
     record = CheckpointRecord(name, len(found), is_alone)
     return [replace(each, record=record) for each in found]
 
 
-def _file_name(named_after: bytes) -> str:
-    return f"/{hashlib.sha256(named_after).hexdigest()}.json"
+def _file_name(named_after: bytes, seal: RunSeal | None) -> str:
+    digest = seal.cipher.digest(named_after) if seal else hashlib.sha256(named_after).digest()
+    return f"/{digest.hex()}.json"
 
 
 def remove_checkpoints(storage: Storage, backup_name: str) -> None:

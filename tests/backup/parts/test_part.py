@@ -302,7 +302,7 @@ def test_all_stores_use_the_same_encryption(stores: list[Path], tmp_path: Path) 
     fleet = Fleet(stores, tmp_path / "repository", **ACKED, **crypter)
     fleet.parts(0, 1, 0)
     assert fleet.part(2, "--crypter.method", "plaintext").code == 2
-    done = fleet.seal()
+    done = fleet.seal("--crypter.method", "aes128-ctr", "--crypter.key-file", key)
     assert figures(done.document) == FIGURES, done.stderr
     deep = ("verify", "--storage", fleet.storage, "--level", "deep", "--json")
     assert bkctl(*deep, "--crypter.method", "aes128-ctr", "--crypter.key-file", key).code == 0
