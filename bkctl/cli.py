@@ -161,6 +161,10 @@ _MODULES = {
 
 WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "status", "verify"})
 """The commands that get hooks and metrics from `bkctl.commands.runtime.command_reporting`."""
+_KEY_OPTIONS = (
+    *("--crypter.key", "--crypter.key-file"),
+    *("--log.crypter.key", "--log.crypter.key-file", "--log.master-key"),
+)
 _SCHEDULED = WATCHED - {"doctor", "restore"} | {"backup", "seal"}
 """The commands that fail if they stall. TiDB and PD can keep a restore waiting for hours."""
 
@@ -257,6 +261,7 @@ class BkctlGroup(TyperGroup):
         _open_missing_streams()
         log.use(log.LogFormat.JSON if ctx.meta["bkctl.json"] else log.LogFormat.TEXT)
         log.set_log_file(None)
+        log.redact_file(False)
         log.forget_warnings()
         quiet.end(went_well=True)
         naming.use(None)
@@ -360,6 +365,17 @@ class BkctlCommand(TyperCommand):
             if log_file:
                 log.set_log_file(Path(log_file))
             raise
+        finally:
+            log.redact_file(_has_key(ctx, args))
+
+
+def _has_key(ctx: Any, args: list[str]) -> bool:
+    """Return whether a command was given an encryption key, even if its options are invalid."""
+    return any(
+        _peek_option(args, option, f"BKCTL_{name.upper()}") or (ctx.default_map or {}).get(name)
+        for option in _KEY_OPTIONS
+        for name in [option[2:].replace(".", "_").replace("-", "_")]
+    )
 
 
 @contextlib.contextmanager

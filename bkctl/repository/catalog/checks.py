@@ -13,6 +13,8 @@ without records is valid. Nothing is recorded at a URL that is a single backup.
 
 A backup's subject has its name and the hash of its backupmeta. If its directory is renamed, the
 hash still leads to its findings.
+
+The records are not encrypted, so findings that are stored with a key quote nothing from the data.
 """
 
 from __future__ import annotations
@@ -45,6 +47,7 @@ _FINDINGS, _VERIFIED = ".findings", ".verified"
 _CLONE = "clone-"
 _NEWCOMER = re.compile(r"newcomer-([0-9]+)")
 _CLUSTERS = re.compile(r"clusters-([0-9]+)-([0-9]+)")
+_FIXED_TEXT = re.compile(r"\S+: (is missing|is not valid|has invalid records)")
 _MAX_BYTES = 4 << 20
 _MAX_OF_A_KIND = 32
 _MAX_MESSAGE = 500
@@ -175,6 +178,8 @@ class CheckRecords:
         """
         if not (found or cleared or former) or self._is_single_backup():
             return
+        if self._storage.meta_cipher is not None:
+            found = list(map(_without_data, found))
         kept = (e for own in (subject, *former) for e in self.findings(own) if e not in cleared)
         self._store(subject, _bounded([*kept, *found]))
         self._storage.delete_all(f"{CHECKS_FOLDER}/{each}{_FINDINGS}" for each in former)
@@ -279,6 +284,14 @@ class CheckRecords:
 def _backup_name(record: str) -> str:
     """Return the name of the backup that a record is about, or "" for another subject."""
     return record.removeprefix("backup-").rpartition("-")[0] if record.startswith("backup-") else ""
+
+
+def _without_data(finding: OpenFinding) -> OpenFinding:
+    """Remove the keys, and any description of a file's damage, which can quote decrypted bytes."""
+    message = finding.message
+    if finding.kind is FindingKind.FILES and not _FIXED_TEXT.fullmatch(message):
+        message = f"{finding.file or 'a file'}: is corrupt or missing"
+    return replace(finding, message=message, keys=_ALL_KEYS)
 
 
 def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:

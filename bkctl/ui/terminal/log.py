@@ -46,6 +46,7 @@ class _CurrentLog:
     format = LogFormat.TEXT
     file: int | None = None
     path: Path | None = None
+    is_redacted = False
 
 
 _warnings: set[str] = set()
@@ -80,10 +81,17 @@ def set_log_file(path: Path | None) -> None:
         ) from None
 
 
+def redact_file(wanted: bool) -> None:
+    """Set whether later lines of the log file leave out user data, as they must with a key."""
+    _CurrentLog.is_redacted = wanted
+
+
 def record(line: str) -> None:
     """Append a line to the log file, if there is one, without writing it to stderr."""
     if _CurrentLog.file is None:
         return
+    if _CurrentLog.is_redacted:
+        line = _redacted(line)
     # Use a single write, because several runs may share the file.
     content = (line if is_json() else f"{_now()} {line}") + "\n"
     try:
@@ -96,6 +104,12 @@ def record(line: str) -> None:
             f"--log-file {path}: cannot be written any more ({e.strerror}); check the free space "
             "on its volume",
         )
+
+
+def _redacted(line: str) -> str:
+    with contextlib.suppress(ValueError):  # A text line is no JSON.
+        return json.dumps(redaction.strictly(json.loads(line)))
+    return redaction.strictly(line)
 
 
 def is_json() -> bool:
@@ -164,14 +178,20 @@ def one_line(text: str) -> str:
 def _emit(
     level: str, event: str, message: str, fields: dict[str, object], *, is_urgent: bool = False
 ) -> None:
-    message = redaction.text(_with_names(secrets.mask(one_line(message))))
-    line = _PREFIXES[level] + printable(message)
-    if is_json():
-        head = {"time": _now(), "level": level, "event": event, "message": message}
-        line = secrets.mask(json.dumps(head | redaction.document(fields)))
+    message = secrets.mask(one_line(message))
+    line = _format(level, event, _with_names(message), fields)
     if level == "error" or is_urgent or not quiet.hold(line + "\n"):
         _write_to_stderr(line)
-    record(line)  # This comes last, because the file may be on a hung mount.
+    # This comes last, because the file may be on a hung mount.
+    record(_format(level, event, message, fields) if _CurrentLog.is_redacted else line)
+
+
+def _format(level: str, event: str, message: str, fields: dict[str, object]) -> str:
+    message = redaction.text(message)
+    if not is_json():
+        return _PREFIXES[level] + printable(message)
+    head = {"time": _now(), "level": level, "event": event, "message": message}
+    return secrets.mask(json.dumps(head | redaction.document(fields)))
 
 
 def _write_to_stderr(line: str) -> None:

@@ -4,6 +4,9 @@ Both are user data, and each is shown as `?`, as TiDB does with `redact-info-log
 from other machines and from the reports of earlier runs, so they are redacted by pattern when they
 are displayed. Keys in messages are upper-case hexadecimal; a key with only decimal digits is
 distinguished from a number by the surrounding words. Stored data is never redacted.
+
+The log file of a command with an encryption key is always redacted, and more strictly: it also
+loses whatever is quoted or looks like a name, and checksums.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 _T = TypeVar("_T")
 
@@ -49,6 +52,24 @@ _USER_DATA = (
     r"(\brun: ALTER TABLE ).+",
     r"()`(?:[^`]|``)+`",
 )
+_SECRET_FIELDS = _USER_FIELDS | {"crc64xor"}
+_SECRET_DATA = (
+    r"(\bregion \d+ )\[.*\)(?= is unfinished| failed: )",
+    r"(\bthe next key is |\bcannot decode the row | WHERE | where (?=`)|\b[Rr]un: ).+",
+    r"(\b(?:CREATE|ALTER|DROP|RENAME|TRUNCATE|SELECT|INSERT|UPDATE|ADMIN) ).+",
+    *_USER_DATA,
+    rf"(^|\W)(?!'latest'|'--[a-z.-]+'){_QUOTED}",
+    r"(--(?:filter|rename|start-key|end-key)[ =])(?!and |or )\S+",
+    r"(\btable )[^:;]+\.[^:;]+(?=: )",
+    r"(\bdatabase )[^,;]+(?=, which)",
+    # The files of an export are named after their tables.
+    r"()[^\s/]+(?=-schema[\w-]*\.sql|\.\d+\.(?:csv|sql|parquet|jsonl))",
+    # A name with one dot, unless it is a number, an address, a path, an option, or a name of ours.
+    r"()(?<![\w$./@-])(?![\d.]+\b|\d{8}T\d|backupmeta\.|crypter\.)[\w$][\w$-]*\."
+    r"(?!(?:sst|json|lock|log|meta|toml|py|state)\b)[\w$][\w$-]*(?![\w$-]|\.\w|:\d)(?:[/:][\w$]+)?",
+    r"()\bt\d+_[ri]\S*",
+    r"()\b[0-9a-f]{16}\b",
+)
 
 
 class _Current:
@@ -69,10 +90,12 @@ def is_on() -> bool:
 
 def text(message: str) -> str:
     """Return the message with keys and table names replaced by `?`, if redaction is on."""
-    if _Current.is_on:
-        for pattern in _patterns():
-            message = pattern.sub(_marked, message)
-    return message
+    return _replaced(_USER_DATA, message) if _Current.is_on else message
+
+
+def strictly(value: _T) -> _T:
+    """Return a message or a JSON document without anything that may be encrypted data."""
+    return cast("_T", _hidden("", value, is_strict=True))
 
 
 def key_in_hex(raw_key: bytes) -> str:
@@ -105,7 +128,7 @@ def _hidden_rows(
         yield [_hidden(name, value) for name, value in zip(columns, row, strict=True)]
 
 
-def _hidden(name: str, value: Any) -> Any:
+def _hidden(name: str, value: Any, *, is_strict: bool = False) -> Any:
     """Return a copy of a JSON value in which user data, such as TiKV keys, is replaced by `?`.
 
     `name` is the name of the JSON field that holds `value`. It determines whether a string is
@@ -114,14 +137,22 @@ def _hidden(name: str, value: Any) -> Any:
     if name == "row_ranges":
         return []
     if isinstance(value, str):
-        if name in _USER_FIELDS:
+        if name in (_SECRET_FIELDS if is_strict else _USER_FIELDS):
             return MARK if value else value
-        return value if name in _PLAIN_FIELDS else text(value)
+        if name in _PLAIN_FIELDS:
+            return value
+        return _replaced(_SECRET_DATA if is_strict else _USER_DATA, value)
     if isinstance(value, dict):
-        return {inner: _hidden(inner, each) for inner, each in value.items()}
+        return {inner: _hidden(inner, each, is_strict=is_strict) for inner, each in value.items()}
     if isinstance(value, list | tuple):
-        return [_hidden(name, each) for each in value]
+        return [_hidden(name, each, is_strict=is_strict) for each in value]
     return value
+
+
+def _replaced(patterns: tuple[str, ...], message: str) -> str:
+    for pattern in _compiled(patterns):
+        message = pattern.sub(_marked, message)
+    return message
 
 
 def _marked(found: re.Match[str]) -> str:
@@ -129,5 +160,5 @@ def _marked(found: re.Match[str]) -> str:
 
 
 @functools.cache
-def _patterns() -> list[re.Pattern[str]]:
-    return [re.compile(pattern) for pattern in _USER_DATA]
+def _compiled(patterns: tuple[str, ...]) -> list[re.Pattern[str]]:
+    return [re.compile(pattern) for pattern in patterns]
