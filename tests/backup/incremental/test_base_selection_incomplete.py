@@ -132,7 +132,7 @@ FIRST, SECOND = (Cipher("aes256-ctr", bytes.fromhex(given[-1])) for given in KEY
 
 def test_each_encryption_key_has_a_chain_of_its_own(site: Site) -> None:
     """Also once the first one is used again."""
-    for number, given in enumerate((KEYS[0], KEYS[1], KEYS[0], ())):
+    for number, given in enumerate((KEYS[0], KEYS[1], KEYS[0], ("--crypter.method", "plaintext"))):
         site.change(number * 2 + 2, b"a%d" % number)
         done = site.back_up(f"b{number}", number * 2 + 3, "--incremental", *given)
         assert done.code == 0, done.stderr

@@ -152,7 +152,7 @@ def test_backups_and_merges_write_no_plaintext(watch: Watch, store: Path) -> Non
     verified = bkctl("verify", "--all", "--level", "deep", "--storage", watch.storage, *KEY)
     assert verified.code == 0, verified.stdout
     # Without a key there would be something to see.
-    assert watch.backup(store, 0, 30)
+    assert watch.backup(store, 0, 30, "--crypter.method", "plaintext")
 
 
 @pytest.mark.parametrize("command", ["backup", "merge"])

@@ -105,6 +105,16 @@ def test_an_encrypted_chain_can_be_read_and_extended(stored: Stored, tmp_path: P
     done = stored.backup(chain, "third", "third", "--incremental", *CIPHER)
     assert (done.code, done.document["base"]) == (0, "second"), done.stderr
     assert scanned(chain, "third", *CIPHER) == stored.pairs("third")
+    for options in (("--level", "deep", *CIPHER), ()):
+        verified = bkctl("verify", "--all", "--storage", chain, *options)
+        assert verified.code == 0, verified.stdout + verified.stderr
+    assert scanned(chain, "latest", *CIPHER) == stored.pairs("third")
+
+
+def test_a_missing_key_is_refused_after_an_encrypted_chain(stored: Stored, tmp_path: Path) -> None:
+    chain = shutil.copytree(stored.folder / "encrypted", tmp_path / "chain")
+    done = stored.backup(chain, "third", "third", "--incremental")
+    assert (done.code, "newest backup, second, is encrypted" in done.stderr) == (2, True)
 
 
 def test_a_rawkv_chain_can_be_read_and_extended(stored: Stored, tmp_path: Path) -> None:

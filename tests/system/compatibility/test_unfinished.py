@@ -90,9 +90,13 @@ def test_an_interrupted_backup_is_resumed(
     finished = finished_files(unfinished / name)
     done = stored.backup(unfinished, name, end, "--resume", *more)
     assert done.code == 0, done.stderr
-    assert done.document["resumed"] > 0
     assert finished
-    assert finished <= {file.name for file in files_of(unfinished, name)}
+    if more == CIPHER:  # Its checkpoints are not authenticated, so their ranges are read again.
+        assert done.document["resumed"] == 0
+        assert finished.isdisjoint(path.name for path in (unfinished / name).iterdir())
+    else:
+        assert done.document["resumed"] > 0
+        assert finished <= {file.name for file in files_of(unfinished, name)}
     assert sums(done.document) == fresh(end, *more)
     key = CIPHER if more == CIPHER else ()
     held = stored.pairs(end, "raw" if "--raw" in more else "store")

@@ -60,7 +60,7 @@ def take(
             "--storage",
             site.repository,
             *options,
-            *crypter,
+            *(crypter or ("--crypter.method", "plaintext")),
             "--jobs",
             1,
             "--json",

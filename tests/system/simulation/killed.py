@@ -56,7 +56,8 @@ def killed(life: Life, dice: random.Random) -> None:
     options = ("--incremental", "--end-ts", end_ts, "--name", name, "--batch-size", 1)
     command = (
         *("backup", "--db", life.store.path),
-        *("--region-map", "store", "--storage", life.repository, *options, *life.crypter),
+        *("--region-map", "store", "--storage", life.repository, *options),
+        *(life.crypter or ("--crypter.method", "plaintext")),
         *("--jobs", 1, "--progress", "none"),
     )
     folder, changes = life.repository / name, dice.randint(1, MOST_CHANGES)
