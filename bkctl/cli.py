@@ -366,7 +366,7 @@ class BkctlCommand(TyperCommand):
                 log.set_log_file(Path(log_file))
             raise
         finally:
-            log.redact_file(_has_key(ctx, args))
+            log.redact_file(_has_key(ctx, list(ctx.meta["bkctl.args"])))
 
 
 def _has_key(ctx: Any, args: list[str]) -> bool:

@@ -41,9 +41,13 @@ def test_other_text_is_kept(message):
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
 def test_only_the_log_file_of_a_command_with_a_key_is_redacted(tmp_path, log_format):
-    for name, key in (("plain", ""), ("redacted", "11" * 32)):
+    for name, words, env in (
+        ("plain", (), {}),
+        ("typed", ("--crypter.key-file", "key"), {}),
+        ("environment", (), {"BKCTL_CRYPTER_KEY": "11" * 32}),
+    ):
         to = "--storage", tmp_path, "--log-file", tmp_path / name, "--log-format", log_format
-        done = bkctl("scan", *to, "--limit", "secret", env={"BKCTL_CRYPTER_KEY": key})
+        done = bkctl("scan", *to, "--limit", "secret", *words, env=env)
         logged = (tmp_path / name).read_text()
         assert "secret" in done.stderr
-        assert ("--limit" in logged, "secret" in logged) == (True, not key)
+        assert ("--limit" in logged, "secret" in logged) == (True, name == "plain")
