@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
@@ -47,6 +47,9 @@ def _check(backup_dir: BackupDir) -> tuple[LoadedBackup | None, list[Finding]]:
     Return the backup (None if its metadata is unreadable) and the problems found.
     """
     checked = check_metadata(backup_dir)
+    for finding in checked.findings:
+        if finding.file == FULL_REPORT_NAME:  # It says which keys are read from which backup.
+            return None, [Finding(META_NAME, None, f"{finding.file}: {finding.what}")]
     stored = checked.stored
     needed = {META_NAME, *(file.name for file in (stored.meta.files if stored else ()))}
     findings = [finding for finding in checked.findings if finding.file in needed]
