@@ -98,7 +98,7 @@ class Nights:
 
 def chain_shows(repository: Path, name: str | None = None, cipher: Cipher | None = None) -> Pairs:
     """Return the key-value pairs of the backup chain that ends at `name`, or the newest backup."""
-    with open_storage(parse_storage(str(repository))) as storage:
+    with open_storage(replace(parse_storage(str(repository)), meta_cipher=cipher)) as storage:
         found = open_chain(storage, name, cipher=cipher).scan(b"", b"")
         return {answer.key: answer.value or b"" for answer in found}
 

@@ -228,8 +228,9 @@ def test_lists_of_an_encrypted_backup_are_encrypted(site, reads):
     assert data_bytes(reads) == 0
     lists = site.cached("lists/*/*")
     assert len(lists) == len(HOT)
-    for data in (each.read_bytes() for each in lists):
-        assert zlib.decompress(cipher.at(data[:16], 0).update(data[16:]))
+    for each in lists:
+        sealed_as = b"key list " + bytes.fromhex(each.name)
+        assert zlib.decompress(cipher.unseal(each.read_bytes(), sealed_as))
     assert site.shown(cipher=cipher) == site.there
 
 
