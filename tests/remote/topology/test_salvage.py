@@ -207,3 +207,13 @@ def test_running_encrypted_stores_are_repaired(hosts, tmp_path):
         done = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
     assert done.code == 0, done.stderr
     assert dict(pairs_of(tmp_path / "remote", "x")) == rows
+
+
+def test_one_encrypted_store_makes_the_backup_need_a_method(hosts, tmp_path):
+    stores, _, _, _ = two_corrupt_and_a_lock_and_a_lagging_third(tmp_path, locks=())
+    key_file = encrypt_store(stores[-1]).key_file
+    hosts.add(stores)
+    options = "--end-ts", END_TS, "--jobs", 1, "--master-key", key_file
+    done = run(hosts, "backup", "--storage", tmp_path / "remote", *options)
+    assert (done.code, "the store is encrypted at rest" in done.stderr) == (2, True), done.stderr
+    assert not (tmp_path / "remote").exists()
