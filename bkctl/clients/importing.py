@@ -23,7 +23,6 @@ import uuid
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 from msgspec import Struct
@@ -38,6 +37,7 @@ from bkctl.process import heartbeat
 from bkctl.process.deadline import Deadline, RetryCause
 from bkctl.process.events import Routine
 from bkctl.regions.region import Peer, Region
+from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.write.add_properties import FileTail
 
 MODE_SECONDS = 600
@@ -64,13 +64,13 @@ def unguarded() -> float:
 class SstPart(Struct, frozen=True):
     """An SST file that is ready to be uploaded to TiKV and ingested.
 
-    - `path`: the local file.
+    - `file`: the open local file.
     - `ending`: the bytes that replace the end of the local file in the upload.
     - `family`: the column family.
     - `first_key`, `last_key`: the smallest and largest encoded keys in the file.
     """
 
-    path: Path
+    file: SstSource
     ending: FileTail
     family: str
     first_key: bytes
@@ -78,11 +78,8 @@ class SstPart(Struct, frozen=True):
 
     def pieces(self) -> Iterator[bytes]:
         """Yield the contents of the SST file in chunks for uploading."""
-        left = self.ending.offset
-        with self.path.open("rb") as file:
-            while chunk := file.read(min(_CHUNK, left)):
-                left -= len(chunk)
-                yield chunk
+        for offset in range(0, self.ending.offset, _CHUNK):
+            yield self.file.read_at(offset, min(_CHUNK, self.ending.offset - offset))
         if self.ending.content:
             yield self.ending.content
 

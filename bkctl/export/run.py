@@ -15,6 +15,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from bkctl.codec.cipher import random_cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.export.formats.value_sums import needs_sums
 from bkctl.export.loading.load_files import load_files
@@ -249,10 +250,14 @@ class _ExportRun:
             executor, self._listener, self._is_cancelled, notify, hosts=self._hosts
         )
         with PrivateFolder("bkctl-export-", request.work_dir) as folder:
-            self.tables.save(folder / "tables.json")
+            self.tables.save(folder / "tables.json", cipher := random_cipher())
             context.workers.share_file(folder / "tables.json")
             exporter = RowExporter(
-                folder / "tables.json", request.files, _next_number(files), request.skips_damaged
+                folder / "tables.json",
+                request.files,
+                _next_number(files),
+                request.skips_damaged,
+                cipher,
             )
             destination, spec = self._destination, split_destination(request.to)[0]
             result = contents.run(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
@@ -16,8 +17,11 @@ from bkctl.mvcc.format.keys import DATA_END
 from bkctl.mvcc.format.version_batch import WriteRecords
 from bkctl.mvcc.format.write import without_fence
 from bkctl.process.folders import write_failure
-from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.write.range_filter import write_key_range
+from bkctl.storage.scratch import append_iv, open_scratch
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 
 def has_fences(values: ByteStrings) -> bool:
@@ -28,11 +32,13 @@ def has_fences(values: ByteStrings) -> bool:
         return any(_cleared(each) != each for each in values.tolist())
 
 
-def clear_fences(path: Path, name: str, advance: Callable[[], None]) -> None:
+def clear_fences(path: Path, name: str, advance: Callable[[], None], cipher: Cipher | None) -> None:
     """Replace a file by a copy without fences. It can be a hard link to the backup's own file."""
     copy = path.with_suffix(".cleared")
-    with FileReader(path) as reader:
-        write_key_range(reader, name, copy, b"", DATA_END, advance, _cleared)
+    with open_scratch(path, cipher) as reader:
+        done = write_key_range(reader, name, copy, b"", DATA_END, advance, _cleared, cipher=cipher)
+    if done is not None:
+        append_iv(copy, done.cipher_iv)
     try:
         copy.replace(path)
     except OSError as e:

@@ -29,11 +29,14 @@ from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
+from bkctl.storage.scratch import open_scratch
 from bkctl.store.build.create_process import NamedFile, StoreBuilder
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+    from bkctl.codec.cipher import Cipher
 
 
 _FILES_AT_ONCE = 512
@@ -171,6 +174,7 @@ class FetchedFile(Struct, frozen=True):
     path: Path
     validates: bool = True
     has_write_records: bool = False
+    cipher: Cipher | None = None
 
 
 class CheckFiles(Struct, frozen=True):
@@ -221,7 +225,9 @@ def validated(ready: ReadyFile, on_records: OnRecords, *, validates: bool) -> Re
     if ready.path is None:
         return ready
     planned = ready.planned
-    file = FetchedFile(0, planned.shown_name, ready.path, validates, planned.has_write_records)
+    file = FetchedFile(
+        0, planned.shown_name, ready.path, validates, planned.has_write_records, ready.cipher
+    )
     outcome = _check(file, lambda size: heartbeat.beat(), on_records)
     return ready if outcome is None else _with_outcome(ready, outcome)
 
@@ -255,7 +261,7 @@ def _check(
             on_records(keys, values)
 
     try:
-        with FileReader(file.path) as reader:
+        with open_scratch(file.path, file.cipher) as reader:
             if file.validates:
                 validate_sst(reader, file.shown_name, advance, lambda e: look_at(e.keys, e.values))
             else:
@@ -267,7 +273,7 @@ def _check(
                         advance(0)
                         look_at(keys, values)
         if is_fenced:
-            clear_fences(file.path, file.shown_name, lambda: advance(0))
+            clear_fences(file.path, file.shown_name, lambda: advance(0), file.cipher)
             return CheckOutcome(file)
     except CancelledError:
         raise

@@ -84,7 +84,12 @@ class PlannedChain(Struct, frozen=True, dict=True):
         ranges = balance(left, self._live_files, self.jobs, self.piece_size)
         executor, listener = context.workers, context.listener
         with output.staging(self.work_dir) as staging:
-            task = replace(output.task(self.scope, staging, staging), chain=self.ref, start_ts=0)
+            task = replace(
+                output.task(self.scope, staging, staging),
+                chain=self.ref,
+                start_ts=0,
+                staging_cipher=output.staging_cipher(self.ref.storage.has_key),
+            )
             listener.started(len(ranges), None, executor.staff(len(ranges)))
             try:
                 return BackupRun(

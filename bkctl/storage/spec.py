@@ -35,6 +35,7 @@ class StorageSpec(Struct, frozen=True):
       meta_cipher  the key for backup metadata that br encrypted; even listing such backups needs it
       overlay      a local directory that readers see as one more directory of the storage
       overlay_holder  the parent directory of `overlay`, if it is on another machine
+      overlay_cipher  the key of the temporary files in `overlay`, if they are encrypted
       salvages_reports  as in `Storage`
 
     `rate_limit` and the fields from `meta_cipher` on are not in the URL; the caller sets them with
@@ -52,6 +53,12 @@ class StorageSpec(Struct, frozen=True):
     overlay: str = ""
     overlay_holder: StorageSpec | None = None
     salvages_reports: bool = False
+    overlay_cipher: Cipher | None = None
+
+    @property
+    def has_key(self) -> bool:
+        """Whether the data can be encrypted, so that temporary copies of it must be too."""
+        return self.meta_cipher is not None or self.overlay_cipher is not None
 
     @property
     def display(self) -> str:

@@ -161,7 +161,7 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
     if spec.overlay:
         folder = Path(spec.overlay)
         holder = _open(spec.overlay_holder or StorageSpec("local", str(folder.parent)))
-        storage = OverlayStorage(storage, holder, folder.name)
+        storage = OverlayStorage(storage, holder, folder.name, spec.overlay_cipher)
     storage.meta_cipher, storage.salvages_reports = spec.meta_cipher, spec.salvages_reports
     return storage
 

@@ -308,13 +308,9 @@ def _write_files(
     sources: HistorySources,
     as_json: bool,
 ) -> None:
-    from bkctl.history.output.files import ChangeFiles
-    from bkctl.process.folders import PrivateFolder
-    from bkctl.storage.url import open_storage
+    from bkctl.history.output.files import change_files
 
-    work_dir = sources.access.work_dir
-    with open_storage(spec) as storage, PrivateFolder("bkctl-changes-", work_dir) as folder:
-        files = ChangeFiles(storage, row_format.value, folder)
+    with change_files(spec, row_format.value, sources.access.work_dir) as files:
         files.write(batches)
         document = files.finish(history, ddl)
     for column in sorted(files.widened):

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from functools import lru_cache
 from pathlib import Path
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import Struct
 
 from bkctl.export.model.raw_kv import ExportKeyFormat
 from bkctl.export.model.tables import ExportedTables
 from bkctl.source.consumer import Consumer
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 DEFAULT_FILE_SIZE = 256 << 20
 
@@ -36,6 +39,7 @@ class ExportSettings(Consumer, frozen=True):
     - `tables`: the path of a JSON file that lists the tables to export.
     - `first_number`: the number that the first key range gets in the names of its files.
     - `skips_damaged`: skip and list corrupt rows instead of failing.
+    - `cipher`: the key of the file `tables`.
     """
 
     is_resumable: ClassVar[bool] = True
@@ -44,13 +48,14 @@ class ExportSettings(Consumer, frozen=True):
     files: RowFormat
     first_number: int
     skips_damaged: bool
+    cipher: Cipher | None = None
 
     @property
     def exported(self) -> ExportedTables:
         """The tables to export, loaded from the JSON file at the path `self.tables`."""
-        return _load(self.tables)
+        return _load(self.tables, self.cipher)
 
 
 @lru_cache(maxsize=1)
-def _load(path: Path) -> ExportedTables:
-    return ExportedTables.load(path)
+def _load(path: Path, cipher: Cipher | None) -> ExportedTables:
+    return ExportedTables.load(path, cipher)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct
@@ -16,6 +17,7 @@ from bkctl.export.model import rows_by_id
 from bkctl.export.model.file_names import stem
 from bkctl.export.model.schemas import Schemas
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.storage.scratch import read_scratch, write_scratch
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import describe_full_counter
@@ -31,6 +33,9 @@ from bkctl.tidb.values.supported_features import (
     read_supported_model,
 )
 from bkctl.tidb.values.table_decoder import data_columns
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _NON_TABLE_KEYS = KeySet.of(
     [
@@ -165,14 +170,14 @@ class ExportedTables(Struct, frozen=True, dict=True):
             rows |= KeySet.of([KeyRange(table_prefix(0), b"u")]) - KeySet.of(known)
         return rows if self.pairs is None else rows | _NON_TABLE_KEYS
 
-    def save(self, path: Path) -> None:
-        """Write the tables to export to a JSON file, from which worker processes load them."""
-        path.write_bytes(msgspec.json.encode(self))
+    def save(self, path: Path, cipher: Cipher | None) -> None:
+        """Write the tables to export to a temporary file, from which workers load them."""
+        write_scratch(path, msgspec.json.encode(self), cipher)
 
     @classmethod
-    def load(cls, path: Path) -> ExportedTables:
+    def load(cls, path: Path, cipher: Cipher | None) -> ExportedTables:
         """Read the tables from a file that `save` wrote."""
-        return msgspec.json.decode(path.read_bytes(), type=cls)
+        return msgspec.json.decode(read_scratch(path, cipher), type=cls)
 
 
 def chosen_tables(

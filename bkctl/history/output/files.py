@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import groupby
 from pathlib import Path
 from typing import BinaryIO
 
 from msgspec.structs import asdict
 
+from bkctl.codec.cipher import Cipher
 from bkctl.codec.controls import escape_in_lines
 from bkctl.errors import UsageError
 from bkctl.export.formats.arrow import TooNarrowError
@@ -25,11 +27,14 @@ from bkctl.history.ddl import Ddl
 from bkctl.history.model import History
 from bkctl.history.output.rows import flat_columns, flat_rows, json_lines
 from bkctl.process.files.reads import status_of
+from bkctl.source.model.output import ScanOutput
 from bkctl.storage.base import Storage
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.decrypted_file import DecryptedBackupFile
+from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.table_info import Column
 
 _FILE_BYTES = 256 << 20
+_UNFINISHED = "unfinished"
 
 
 def check_empty(spec: StorageSpec, storage: Storage) -> None:
@@ -58,10 +63,31 @@ def _csv_records(batches: Iterable[ChangeBatch]) -> Iterator[bytes | memoryview]
             yield from text.of(rows)
 
 
-class ChangeFiles:
-    """Writes changes to files in `folder`, and moves each finished file to `storage`."""
+@contextmanager
+def change_files(
+    spec: StorageSpec, file_format: str, work_dir: Path | None
+) -> Iterator[ChangeFiles]:
+    """Yield a writer whose unfinished files are inside the destination `spec`, or encrypted."""
+    with open_storage(spec) as storage:
+        output = ScanOutput(storage, spec, _UNFINISHED)
+        try:
+            with output.staging(work_dir) as folder:
+                yield ChangeFiles(storage, file_format, folder, output.staging_cipher(True))
+        finally:
+            if spec.scheme == "local":
+                storage.discard_staging(_UNFINISHED)
 
-    def __init__(self, storage: Storage, file_format: str, folder: Path) -> None:
+
+class ChangeFiles:
+    """Writes changes to files in `folder`, and moves each finished file to `storage`.
+
+    With `cipher`, the files are encrypted while they are in `folder`.
+    """
+
+    def __init__(
+        self, storage: Storage, file_format: str, folder: Path, cipher: Cipher | None
+    ) -> None:
+        self._cipher = cipher
         self._storage, self._format, self._folder = storage, file_format, folder
         self._open: dict[tuple[str, str], _OpenFile] = {}
         self._started = self.rows = 0
@@ -97,7 +123,9 @@ class ChangeFiles:
         if layout not in self._open:
             name = file_name(info.database.name, info.name, self._started, 0, self._format)
             self._started += 1
-            self._open[layout] = _OpenFile(self._folder / name, self._format, columns, wide)
+            self._open[layout] = _OpenFile(
+                self._folder / name, self._format, columns, wide, self._cipher
+            )
         file = self._open[layout]
         try:
             file.write(batch)
@@ -106,24 +134,36 @@ class ChangeFiles:
             self.widened.update(f"{info.full_name}: {columns[id].name.text}" for id in e.column_ids)
             self._write_batch(batch, file.wide.union(e.column_ids))
         else:
-            if file.output.size >= _FILE_BYTES:
+            # An encrypted file is smaller, because it is decrypted into memory for its upload.
+            if file.output.size >= _FILE_BYTES // (1 if self._cipher is None else 4):
                 self._save(layout)
 
     def _save(self, layout: tuple[str, str]) -> None:
         file = self._open.pop(layout)
-        path = (file.rows or file.output).finish(sync=True).path
+        staged = (file.rows or file.output).finish(sync=True)
+        path = staged.path
         if file.is_empty:
             path.unlink()
-        else:
+            return
+        if self._cipher is None:
             self._storage.save_file(path.name, path)
-            self.names.append(path.name)
+        else:
+            with DecryptedBackupFile(staged, self._cipher) as plain:
+                self._storage.save_file(path.name, plain.path)
+            path.unlink()
+        self.names.append(path.name)
 
 
 class _OpenFile:
     def __init__(
-        self, path: Path, file_format: str, columns: list[Column], wide: frozenset[int]
+        self,
+        path: Path,
+        file_format: str,
+        columns: list[Column],
+        wide: frozenset[int],
+        cipher: Cipher | None,
     ) -> None:
-        self.output, self.wide, self.is_empty = OutputFile(path, None), wide, True
+        self.output, self.wide, self.is_empty = OutputFile(path, None, cipher), wide, True
         self.rows: RowsFile | None = None
         if file_format == "csv":
             self.rows = TextFile(self.output, CsvRows("", columns), "none")

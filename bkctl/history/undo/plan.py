@@ -121,7 +121,7 @@ def plan_undo(
     if restored_ts and not plan.left_out and not request.txns:
         plan.notes.append(describe_older_commits(restored_ts))
     if changed:
-        require_scratch_space(plan.database, space)
+        require_scratch_space(space)
         children = {name.lower() for name in changed}
         parents = {each.parent for each in references(tables) if each.child in children}
         if wanted is not None and parents - names:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
@@ -35,9 +36,9 @@ from bkctl.process.files.reads import exists
 from bkctl.process.folders import write_failure
 from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.base import (
     NotFoundError,
@@ -46,6 +47,7 @@ from bkctl.storage.base import (
     UnreadableFileError,
     end_to_fetch,
 )
+from bkctl.storage.scratch import append_iv, open_scratch
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
@@ -153,12 +155,14 @@ class ReadyFile(Struct, frozen=True):
     - `how`: the method used, such as a download or a hard link.
     - `path`: the local file; None if the backup file is corrupt or has no wanted keys.
     - `finding`: describes the corruption, if any.
+    - `cipher`: the key of `path`, if it is an encrypted temporary file.
     """
 
     planned: PlannedFile
     how: FetchMethod
     path: Path | None
     finding: Finding | None = None
+    cipher: Cipher | None = None
 
 
 class FileFetcher:
@@ -168,6 +172,7 @@ class FileFetcher:
     - `staging`: the directory that receives the files.
     - `verify`: check each file's SHA-256.
     - `cipher`: decrypts encrypted files.
+    - `scratch`: encrypts the copies as temporary files. It excludes `local_files`.
     - `local_files`: copies from earlier restores, which are reused instead of downloaded.
     - `rate`: the limit in bytes per second, or None for no limit.
     - `take`: called with the byte count before each read, to enforce that limit.
@@ -181,11 +186,13 @@ class FileFetcher:
         *,
         verify: bool,
         cipher: Cipher | None = None,
+        scratch: Cipher | None = None,
         local_files: LocalFileCache | None = None,
         rate: int | None = None,
         take: Callable[[int], None] = lambda nbytes: None,
     ) -> None:
-        self._cipher = cipher
+        assert scratch is None or local_files is None
+        self._cipher, self._scratch = cipher, scratch
         self._local_files = local_files
         self._take, self._is_throttled = take, rate is not None
         # Use small chunks at low rates, to avoid bursts.
@@ -221,15 +228,24 @@ class FileFetcher:
         path = self._staging / f"{planned.number:08d}.sst"
         try:
             how = self._link_or_copy(planned, path)
+            cipher = None if how is FetchMethod.LINKED else self._scratch
             if planned.window is None:
-                return ReadyFile(planned, how, path)
+                return ReadyFile(planned, how, path, cipher=cipher)
             part = path.with_suffix(".part")
-            with FileReader(path) as reader:
+            with open_scratch(path, cipher) as reader:
                 written = write_key_range(
-                    reader, planned.shown_name, part, *planned.window, self._check_stopping
+                    reader,
+                    planned.shown_name,
+                    part,
+                    *planned.window,
+                    self._check_stopping,
+                    cipher=cipher,
                 )
             path.unlink()
-            return ReadyFile(planned, FetchMethod.REWRITTEN, part if written else None)
+            if written is None:
+                return ReadyFile(planned, FetchMethod.REWRITTEN, None)
+            append_iv(part, written.cipher_iv)
+            return ReadyFile(planned, FetchMethod.REWRITTEN, part, cipher=cipher)
         except NotFoundError:
             return self._damaged(planned, "is missing")
         except UnreadableFileError as e:
@@ -270,14 +286,14 @@ class FileFetcher:
     def _take_kept(self, local_files: LocalFileCache, file: BackupFile, path: Path) -> bool:
         """Link a matching file from an earlier restore to `path`, and return True on success."""
         if local_files.take(file.sha256, path):
-            if self._hash_file(path, self._decrypting(file)) == file.sha256:
+            if self._hash_file(path, self._encrypting(file)) == file.sha256:
                 return True
             path.unlink()
             local_files.forget(file.sha256)
         older = local_files.older(file.sha256)
         if older is None or not _link_file(older, path):
             return False
-        if not self._verify or self._hash_file(path, self._decrypting(file)) == file.sha256:
+        if not self._checks(file) or self._hash_file(path, self._encrypting(file)) == file.sha256:
             return True
         path.unlink()
         return False
@@ -286,7 +302,7 @@ class FileFetcher:
         file = planned.file
         if self._local_files is None or not file.sha256:
             digest = self._copy(reader, path, file)
-            if self._verify:
+            if self._checks(file):
                 _check_hash(file, digest)
             return
         partial_path = self._local_files.begin(file.sha256, planned.number)
@@ -295,7 +311,7 @@ class FileFetcher:
         if is_continued and digest != file.sha256:
             partial_path.unlink()
             digest = self._copy(reader, partial_path, file)
-        if self._verify and digest != file.sha256:
+        if self._checks(file) and digest != file.sha256:
             partial_path.unlink()
             _check_hash(file, digest)
         self._local_files.finish(file.sha256, partial_path)
@@ -346,7 +362,8 @@ class FileFetcher:
                 digest.update(stored(data))
         return digest.digest()
 
-    def _decrypting(self, file: BackupFile) -> Callable[[bytes], bytes]:
+    def _encrypting(self, file: BackupFile) -> Callable[[bytes], bytes]:
+        """Return a function that turns the file's plaintext, chunk by chunk, into stored bytes."""
         if not file.cipher_iv:
             return lambda data: data
         if self._cipher is None:
@@ -361,36 +378,57 @@ class FileFetcher:
                 f"the file cannot be decrypted: backupmeta records bad data: {invalid_iv_error}"
             ) from None
 
+    def _checks(self, file: BackupFile) -> bool:
+        """Return whether to check a file's SHA-256. For an authenticated file, that is a must."""
+        return self._verify or bool(file.chunk_tags)
+
     def _copy(self, reader: RandomReader, path: Path, file: BackupFile) -> bytes:
         """Download a backup file to `path`, resuming after any bytes that are already there.
 
-        Return the SHA-256 of the file as it is stored in the backup. If verification is off and the
+        Return the SHA-256 of the file as it is stored in the backup. If it is not checked and the
         download starts at the beginning, the hash is not computed.
         """
-        digest = hashlib.sha256()
-        # In counter mode, the same step encrypts and decrypts.
-        crypt = self._decrypting(file)
+        digest, encrypt = hashlib.sha256(), self._encrypting(file)
         with open(path, "ab+", buffering=0, opener=_private) as target:
             target.seek(0)
             resume_offset = 0
             while data := target.read(_CHUNK):
                 self._check_stopping()
-                digest.update(crypt(data))
+                digest.update(encrypt(data))
                 resume_offset += len(data)
             reader.expect(resume_offset, resume_offset if self._is_throttled else reader.size)
+            if self._checks(file) or resume_offset:
+                reader = _Observed(reader, digest.update)
+            # The copy is used only after its whole hash is checked, which covers every chunk.
+            plain = plain_reader(reader, replace(file, chunk_tags=b""), self._cipher)
+            iv, hidden = (b"", None) if self._scratch is None else self._scratch.begin_file()
             for offset in range(resume_offset, reader.size, self._chunk):
                 self._check_stopping()
                 self._take(min(self._chunk, reader.size - offset))
-                data = reader.read_at(offset, self._chunk)
-                if self._verify or resume_offset:
-                    digest.update(data)
-                _write_all(target.fileno(), crypt(data))
+                data = plain.read_at(offset, self._chunk)
+                _write_all(target.fileno(), data if hidden is None else hidden.update(data))
+        append_iv(path, iv)
         return digest.digest()
 
     def _check_stopping(self) -> None:
         heartbeat.alive()
         if self._stopping.is_set():
             raise CancelledError(0)
+
+
+class _Observed(RandomReader):
+    """A reader that also passes the bytes that it reads to a function."""
+
+    def __init__(self, reader: RandomReader, observe: Callable[[bytes], None]) -> None:
+        self._reader, self._observe = reader, observe
+
+    @property
+    def size(self) -> int:
+        return self._reader.size
+
+    def read_at(self, offset: int, length: int) -> bytes:
+        self._observe(data := self._reader.read_at(offset, length))
+        return data
 
 
 def _private(path: str, flags: int) -> int:

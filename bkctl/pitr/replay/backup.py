@@ -24,6 +24,7 @@ from bkctl.codec.tso import describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.keys import NO_LOG_KEYS
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
@@ -49,6 +50,7 @@ from bkctl.repository.read.gate import minority_regions
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
+from bkctl.storage.scratch import scratch_cipher
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import TableInfo
@@ -231,6 +233,8 @@ class _Replayer:
         cluster: Witness | None,
     ) -> None:
         self._request, self._base, self._log = request, base, log
+        has_key = request.backup.storage.has_key or log.log.keys != NO_LOG_KEYS
+        self._cipher = scratch_cipher(has_key)
         self._is_of_br = base.chain.links[-1].is_of_tables
         br_tables = base.tables() if self._is_of_br else []
         log.log.prefetch(log.start_ts, log.end_ts, SCHEMA_KEYS)
@@ -395,7 +399,7 @@ class _Replayer:
         with temp_file_errors(folder.parent):
             self._publish(folder, files, covered, uncovered, selected)
         return ReplayedBackup(
-            replace(self._request.backup.storage, overlay=str(folder)),
+            replace(self._request.backup.storage, overlay=str(folder), overlay_cipher=self._cipher),
             folder.name,
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),
@@ -426,7 +430,7 @@ class _Replayer:
     def _passes(self) -> RangePasses:
         request, counts = self._request, self._finder.counts
         base = request.backup.storage, Excerpts(self._base.chain, self._base.cipher)
-        return RangePasses(*base, counts, request.jobs, request.check, request.show)
+        return RangePasses(*base, counts, request.jobs, request.check, request.show, self._cipher)
 
     def _complete(self, folder: Path, replayed: Replayed, keys: KeySet) -> list[BackupFile]:
         """Return the files of exactly `keys`; write those of ranges with a gap or damage now."""
@@ -435,7 +439,7 @@ class _Replayer:
         with temp_file_errors(folder.parent):
             for name in set(os.listdir(folder)) - {file.name for file in done}:
                 (folder / name).unlink()
-        rest = BackupFiles(folder, self._log.end_ts, self._request.check)
+        rest = BackupFiles(folder, self._log.end_ts, self._request.check, cipher=self._cipher)
         for each in (keys - KeySet.of(one for own, _ in kept for one in own.ranges)).ranges:
             rest.write(self._log.newest(each.start_key, each.end_key))
         return sorted([*done, *rest.files], key=lambda file: file.start_key)
@@ -492,7 +496,7 @@ class _Replayer:
             uncertain=tuple(uncertain),
         )
         tables = self._table_notes(folder, base.newest[1], selected)
-        publish_temporary(folder, base, files, report, tables)
+        publish_temporary(folder, base, files, report, tables, self._cipher)
 
     def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
         """Return the TiDB table metadata for the temporary backup's backupmeta, if it needs any.
@@ -503,7 +507,7 @@ class _Replayer:
         if not self._is_of_br:
             return TableNotes(new_collations=collations) if collations else None
         schemas = schema_messages(self._schemas, self._tables, selected)
-        return write_schemas(folder, schemas, self._schemas.policies(), collations)
+        return write_schemas(folder, schemas, self._schemas.policies(), collations, self._cipher)
 
 
 def _keys_of(gaps: Iterable[LogGap]) -> KeySet:

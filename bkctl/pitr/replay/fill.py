@@ -42,6 +42,7 @@ from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_c
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.storage.base import Storage
+from bkctl.storage.scratch import scratch_cipher
 from bkctl.storage.url import StorageSpec, open_storage, split_url
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
@@ -322,6 +323,7 @@ class _Filler:
         self._in_older = older.coverage.complete_keys - keys_of(older.uncertain(ALL_KEYS))
         self._surviving = base
         self._omitted = NO_KEYS
+        self._cipher = scratch_cipher(request.backup.storage.has_key)
 
     def write(self, folder: Path) -> Filled:
         """Create the backup in the new directory `folder`, unless there is nothing to fill."""
@@ -341,7 +343,7 @@ class _Filler:
         older.admit(request.backup.gate, request.older, filled)
         with temp_file_errors(folder.parent):
             folder.mkdir()
-        files = BackupFiles(folder, base.end_ts, request.check)
+        files = BackupFiles(folder, base.end_ts, request.check, cipher=self._cipher)
         for keys in filled.ranges:
             files.write(self._versions(keys))
         reason = (
@@ -362,10 +364,11 @@ class _Filler:
             older=tuple(UncoveredKeys(keys, 0, reason) for keys in filled.ranges),
         )
         with temp_file_errors(folder.parent):
-            publish_temporary(folder, base, files.files, report, self._table_notes(folder))
-        return Filled(
-            replace(request.backup.storage, overlay=str(folder)), folder.name, tuple(warnings)
-        )
+            publish_temporary(
+                folder, base, files.files, report, self._table_notes(folder), self._cipher
+            )
+        storage = replace(request.backup.storage, overlay=str(folder), overlay_cipher=self._cipher)
+        return Filled(storage, folder.name, tuple(warnings))
 
     def _holes(self, wanted: KeySet) -> KeySet:
         """Return the `wanted` keys that the backup should have, but does not."""
@@ -421,7 +424,9 @@ class _Filler:
         if meta.tables is None:
             return None
         schemas = (entry.encoded for entry in schema_entries(backup_dir))
-        return write_schemas(folder, schemas, meta.tables.policies, meta.tables.new_collations)
+        return write_schemas(
+            folder, schemas, meta.tables.policies, meta.tables.new_collations, self._cipher
+        )
 
 
 def _raised(key: bytes, value: bytes | None) -> bytes | None:

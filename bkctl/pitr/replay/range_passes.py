@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from msgspec import Struct
 
@@ -40,6 +40,9 @@ from bkctl.process.pool import started_pool
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.storage.url import StorageSpec
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _Job = TypeVar("_Job", bound=Job)
 
@@ -78,7 +81,10 @@ def cut_ranges(
 
 
 class RangePasses(Struct, frozen=True):
-    """Runs passes with up to `jobs` workers. `check` raises to stop them."""
+    """Runs passes with up to `jobs` workers. `check` raises to stop them.
+
+    `cipher` is the key of the temporary files that they write.
+    """
 
     repository: StorageSpec
     base: Excerpts
@@ -86,6 +92,7 @@ class RangePasses(Struct, frozen=True):
     jobs: int
     check: Callable[[], None]
     show: ShowProgress
+    cipher: Cipher | None = None
 
     def run(
         self, log: LogWindow, keys: KeySet, counted: KeySet, folder: Path | None = None
@@ -126,7 +133,13 @@ class RangePasses(Struct, frozen=True):
         source.prefetch(*times, keys, partial(self.report, "downloading the log"))
         keys = KeySet.of(each for each in keys.ranges if source.is_listed_fully(*times, each))
         settings = PassSettings(
-            source.spool.path, source.keys, self.repository, *times, self.counts.edges, folder
+            source.spool.path,
+            source.keys,
+            self.repository,
+            *times,
+            self.counts.edges,
+            folder,
+            self.cipher,
         )
         return self._jobs(log, settings, keys, counted)
 

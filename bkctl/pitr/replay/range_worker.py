@@ -10,7 +10,7 @@ from functools import cache
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -37,6 +37,9 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import StorageSpec, open_storage
 
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
+
 Spooled = tuple[str, int, bytes, int]
 """A part's path, file size and serialized `DataFileInfo`, and its place in the spool."""
 
@@ -48,7 +51,8 @@ class WrongBoundsError(BkctlError):
 class PassSettings(Struct, frozen=True):
     """What all ranges of a pass over (`after_ts`, `through_ts`] share.
 
-    Files are written into `folder`, if it is set. `edges` end the counts' slices of time.
+    Files are written into `folder`, if it is set, and encrypted with `cipher`. `edges` end the
+    counts' slices of time.
     """
 
     spool: Path
@@ -58,6 +62,7 @@ class PassSettings(Struct, frozen=True):
     through_ts: int
     edges: I64
     folder: Path | None
+    cipher: Cipher | None
 
 
 class RangeResult(Struct, frozen=True):
@@ -106,7 +111,7 @@ class RangeJob(Struct, frozen=True):
 
         tally = Tally(self.counted, settings.edges, lambda key: base().has(key), counts.append)
         files = settings.folder and BackupFiles(
-            settings.folder, settings.through_ts, check, f"{self.number}_"
+            settings.folder, settings.through_ts, check, f"{self.number}_", cipher=settings.cipher
         )
         spool = stack.enter_context(FileReader(settings.spool))
         for versions in self._versions_by_range(spool, check):

@@ -1,6 +1,6 @@
 """Write key versions from a log as the SST files of an incremental backup.
 
-The files depend only on the versions, so a resumed command finds the same hashes again.
+The files' contents depend only on the versions, so a resumed command finds the same hashes.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -19,8 +20,13 @@ from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.mvcc.format.version_batch import with_timestamps
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.pitr.log.versions import LogVersion
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile
 from bkctl.sst.write.writer import Compression, SstWriter
+from bkctl.storage.scratch import append_iv, open_scratch
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _FILE_BYTES = 64 << 20
 _BUFFERED_BYTES, _BUFFERED_RECORDS = 1 << 20, 4096
@@ -33,12 +39,19 @@ class BackupFiles:
     """Writes pairs of write CF and default CF files into `folder`, and lists them in `files`.
 
     `check` is called regularly, and raises to stop the work. The files' names start with `prefix`.
+    `cipher` encrypts them as temporary files; their entries describe the plaintext.
     """
 
     def __init__(
-        self, folder: Path, end_ts: int, check: Callable[[], None], prefix: str = ""
+        self,
+        folder: Path,
+        end_ts: int,
+        check: Callable[[], None],
+        prefix: str = "",
+        *,
+        cipher: Cipher | None = None,
     ) -> None:
-        self._prefix = prefix
+        self._prefix, self._cipher = prefix, cipher
         self._folder, self._end_ts, self._check = folder, end_ts, check
         self.files: list[BackupFile] = []
 
@@ -54,8 +67,8 @@ class BackupFiles:
         If they are, `versions` may have more items for the next files.
         """
         number = f"{self._prefix}{len(self.files):06d}"
-        writes = _FamilyFile(self._folder, number, "write", self._check)
-        values = _FamilyFile(self._folder, number, "default", self._check)
+        writes = _FamilyFile(self._folder, number, "write", self._check, self._cipher)
+        values = _FamilyFile(self._folder, number, "default", self._check, self._cipher)
         first = last = b""
         size = 0
         try:
@@ -84,7 +97,10 @@ class BackupFiles:
 class _FamilyFile:
     """The SST file of one column family, which is created only if it gets records."""
 
-    def __init__(self, folder: Path, number: str, cf: str, check: Callable[[], None]) -> None:
+    def __init__(
+        self, folder: Path, number: str, cf: str, check: Callable[[], None], cipher: Cipher | None
+    ) -> None:
+        self._cipher = cipher
         self._path, self._cf, self._check = folder / f"{number}_{cf}.sst", cf, check
         self._sst: SstWriter | None = None
         self._totals = Accounting()
@@ -107,7 +123,9 @@ class _FamilyFile:
         if self._sst is None:
             # A background thread would outlive this file, and workers are forked later.
             self._path.unlink(missing_ok=True)  # A lost worker can have left it.
-            self._sst = SstWriter(self._path, Compression(), has_free_core=False)
+            self._sst = SstWriter(
+                self._path, Compression(), cipher=self._cipher, has_free_core=False
+            )
         keys, times, records, counted = zip(*self._records, strict=True)
         encoded = encode_data_keys(ByteStrings.of(keys), 0)
         self._sst.write_columns(
@@ -125,9 +143,14 @@ class _FamilyFile:
         if self._sst is None:
             return []
         done, self._sst, totals = self._sst.finish(sync=False), None, self._totals
+        sha256 = done.sha256
+        if self._cipher is not None:
+            append_iv(self._path, done.cipher_iv)
+            with open_scratch(self._path, self._cipher) as plain:
+                sha256 = HashingReader(plain).digest()
         entry = BackupFile(
             name=self._path.name,
-            sha256=done.sha256,
+            sha256=sha256,
             start_key=start_key,
             end_key=end_key,
             start_version=ANY_TIME,

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from functools import reduce
 from operator import xor
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -18,15 +19,23 @@ from bkctl.repository.backupmeta.meta import BackupFile, encode_meta
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME
 from bkctl.repository.backupmeta.table_meta import SCHEMAS, MetaWriter, TableNotes
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.storage.scratch import write_scratch
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 
 def write_schemas(
-    folder: Path, schemas: Iterable[bytes], policies: Iterable[bytes], new_collations: str
+    folder: Path,
+    schemas: Iterable[bytes],
+    policies: Iterable[bytes],
+    new_collations: str,
+    cipher: Cipher | None,
 ) -> TableNotes:
     """Return the table metadata for backupmeta; `schemas` that do not fit there go to `folder`."""
 
     def write(name: str, data: bytes) -> None:
-        (folder / name).write_bytes(data)
+        write_scratch(folder / name, data, cipher)
 
     entries = MetaWriter(write).open(SCHEMAS)
     for schema in schemas:
@@ -46,10 +55,11 @@ def publish_temporary(
     files: Sequence[BackupFile],
     report: Report,
     tables: TableNotes | None,
+    cipher: Cipher | None,
 ) -> None:
     """Write the metadata that makes the `files` in `folder` an incremental backup of `chain`.
 
-    `report` has the backup's timestamps and key ranges.
+    `report` has the backup's timestamps and key ranges. `cipher` is the key of its temporary files.
     """
     base = chain.chain.backups[-1]
     meta = replace(
@@ -79,6 +89,6 @@ def publish_temporary(
     )
     window = chain.chain.summary(base).facts.window or KeyRange(b"", b"")
     settings = {"start_key": window.start_key.hex(), "end_key": window.end_key.hex()}
-    (folder / LOCK_NAME).write_text(json.dumps({"settings": settings}))
-    (folder / REPORT_NAME).write_bytes(report.to_json())
-    (folder / META_NAME).write_bytes(data)
+    write_scratch(folder / LOCK_NAME, json.dumps({"settings": settings}).encode(), cipher)
+    write_scratch(folder / REPORT_NAME, report.to_json(), cipher)
+    write_scratch(folder / META_NAME, data, cipher)

@@ -26,6 +26,7 @@ from bkctl.remote.dask.statuses import pack_statuses
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.local_executor import check_store, has_store_files, list_undecided_keys
 from bkctl.source.worker.messages import RangeJob, ScanTask
+from bkctl.storage.scratch import scratch_cipher
 from bkctl.storage.url import RELAY
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
@@ -292,7 +293,8 @@ class WorkerStore:
         if task.consumer is not None:
             task = structs.replace(task, consumer=self._with_copies(task.consumer))
         if self._folder is not None:
-            return self._writing_here(task, self._folder, self._folder)
+            has_key = task.chain is not None and task.chain.storage.has_key
+            return self._writing_here(task, self._folder, self._folder, has_key)
         source = self._source
         source.rest()
         snapshot = task.snapshots[number]
@@ -302,18 +304,18 @@ class WorkerStore:
                 snapshot, db_dir=source.db_dir, source=source.path, deciding_dir=source.db_dir
             )
         snapshots = (*task.snapshots[:number], snapshot, *task.snapshots[number + 1 :])
-        if task.storage.scheme != "local" and source.is_encrypted and task.cipher is None:
-            from bkctl.codec.cipher import random_cipher
-
-            task = structs.replace(task, staging_cipher=random_cipher())
         task = structs.replace(task, snapshots=snapshots)
-        return self._writing_here(task, source.db_dir.parent, source.options.work_dir)
+        return self._writing_here(
+            task, source.db_dir.parent, source.options.work_dir, source.is_encrypted
+        )
 
-    def _writing_here(self, task: ScanTask, own: Path, work_dir: Path | None) -> ScanTask:
+    def _writing_here(
+        self, task: ScanTask, own: Path, work_dir: Path | None, is_encrypted: bool
+    ) -> ScanTask:
         """Return the scan settings `task` with temporary paths that are valid on this machine.
 
         The rate limiter's state file goes in the directory `own`. Files that must be uploaded are
-        staged under `work_dir`.
+        staged under `work_dir`, and are not readable there if the source `is_encrypted`.
         """
         storage, staging = task.storage, task.staging
         if storage.rate_limit is not None:
@@ -325,6 +327,9 @@ class WorkerStore:
             if self._staging is None:
                 self._staging = self._held.enter_context(PrivateFolder("bkctl-staging-", work_dir))
             staging = self._staging
+            task = structs.replace(
+                task, staging_cipher=scratch_cipher(is_encrypted and task.cipher is None)
+            )
         return structs.replace(task, storage=storage, staging=staging)
 
     def close(self) -> None:

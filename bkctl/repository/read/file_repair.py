@@ -27,8 +27,10 @@ from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.repaired_chain import RepairedDir, Replacement
 from bkctl.repository.read.surviving_records import Record, SurvivingRecords, describe_damage
+from bkctl.sst.format.file_reader import CachedReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.writer import Compression, SstWriter
+from bkctl.storage.scratch import creating_scratch, open_scratch, scratch_cipher
 from bkctl.store.datadir.store_ident import has_plain_keys
 
 if TYPE_CHECKING:
@@ -61,6 +63,7 @@ class FileRepair:
         self._backup_dir, self._meta, self._cipher = backup.backup_dir, backup.meta, cipher
         self.main, self._default, self._folder = main, default, folder
         self._lost_keys: Path | None = None
+        self._scratch: Cipher | None = None
         self._lacks_values = False
         self.damage: dict[str, str] = {}
         self.replacements: dict[str, Replacement | None] = {}
@@ -114,10 +117,12 @@ class FileRepair:
         """
         if self._lost_keys is None:
             return
-        with temp_file_errors(self._folder), self._lost_keys.open("rb") as file:
-            while head := file.read(_KEY_HEAD.size):
-                size, follows = _KEY_HEAD.unpack(head)
-                yield file.read(size), follows
+        with open_scratch(self._lost_keys, self._scratch) as stored:
+            file, at = CachedReader(stored), 0
+            while at < file.size:
+                size, follows = _KEY_HEAD.unpack(file.read(at, _KEY_HEAD.size, file.size))
+                at += _KEY_HEAD.size + size
+                yield file.read(at - size, size, file.size), follows
 
     def _valued(self, records: Iterable[Record], in_older: KeySet) -> Iterator[Record]:
         """Yield the write CF records whose values survive, and save the keys of lost values.
@@ -127,7 +132,11 @@ class FileRepair:
         values = iter(()) if self._default is None else self._records(self._default)
         value_key, follows, ranges_lost = b"", False, 0
         self._lost_keys = self._folder / f"{uuid.uuid4().hex}.keys"
-        with temp_file_errors(self._folder), self._lost_keys.open("wb") as lost_keys:
+        self._scratch = scratch_cipher(self._cipher is not None)
+        with (
+            temp_file_errors(self._folder),
+            creating_scratch(self._lost_keys, self._scratch) as add_lost,
+        ):
             for data_key, stored in records:
                 record, has_value = parse_write(stored), True
                 if record.write_type == PUT and record.short_value is None:
@@ -140,7 +149,7 @@ class FileRepair:
                 else:
                     raw_key = split_versioned(data_key)[0]
                     follows = follows and ranges_lost == len(self.lost)
-                    lost_keys.write(_KEY_HEAD.pack(len(raw_key), follows) + raw_key)
+                    add_lost(_KEY_HEAD.pack(len(raw_key), follows) + raw_key)
                     if in_older.has(KeyRange(raw_key, raw_key + b"\0")):
                         yield data_key, bytes([DELETE]) + encode_uvarint(record.start_ts)
                 follows, ranges_lost = not has_value, len(self.lost)
@@ -178,7 +187,13 @@ class FileRepair:
                 return
             done = writer.finish()
             unfinished.pop_all()
-        entry = replace(file, sha256=done.sha256, size=done.size, cipher_iv=done.cipher_iv)
+        entry = replace(
+            file,
+            sha256=done.sha256,
+            size=done.size,
+            cipher_iv=done.cipher_iv,
+            chunk_tags=done.chunk_tags,
+        )
         self.replacements[file.name] = Replacement(path, entry)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -16,18 +17,26 @@ from bkctl.repository.catalog.chain_coverage import ChainCoverage, ChainLink
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.storage.base import RandomReader
 from bkctl.storage.local import LocalStorage
+from bkctl.storage.scratch import ScratchReader
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 
 class Replacement(Struct, frozen=True):
-    """A local SST file that is read in place of a damaged one, and its backupmeta entry."""
+    """A local SST file that is read in place of a damaged one, and its backupmeta entry.
+
+    `scratch` is its key, if it is an encrypted temporary file (`bkctl.storage.scratch`).
+    """
 
     path: Path
     file: BackupFile
+    scratch: Cipher | None = None
 
     def open(self) -> RandomReader:
         """Open the repaired copy, which is encrypted if the original file is."""
         with LocalStorage(self.path.parent) as storage:
-            return storage.open(self.path.name)
+            return ScratchReader(storage.open(self.path.name), self.scratch)
 
 
 class Repairs(Struct, frozen=True):
@@ -45,7 +54,7 @@ class RepairedDir(BackupDir):
     """A backup's directory in which damaged SST files are read from their repaired copies."""
 
     def __init__(self, original: BackupDir, replacements: Mapping[str, Replacement | None]) -> None:
-        self.name, self._storage = original.name, original._storage
+        vars(self).update(vars(original))
         self._original, self.replacements = original, replacements
 
     @property

@@ -4,7 +4,8 @@ The object `restore-DIGEST` has the progress as one line of JSON, and that line'
 digest identifies the cluster and what is restored. The object is in a storage of the user's
 choice, by default in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). Finished work is recorded as
 ranges of numbers, so the checkpoint stays small, and has no keys or credentials. It is replaced
-atomically from time to time: what a crash loses is done again.
+atomically from time to time: what a crash loses is done again. Progress that can name tables of an
+encrypted backup is sealed with the backup's key.
 
 Up to bkctl 0.10, the file had the line `begun`, and then a line `NUMBER SHA-256` for each file.
 """
@@ -21,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import msgspec
 from msgspec import Struct, field
@@ -36,6 +37,9 @@ from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import StorageSpec, open_storage
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _PREFIX = "restore-"
 _NAME = re.compile(rf"{_PREFIX}[0-9a-f]{{16}}")
@@ -87,6 +91,7 @@ class _CheckpointFile(Struct, frozen=True, omit_defaults=True):
     subject: CheckpointSubject
     state: msgspec.Raw
     lease: int = 0
+    sealed: bytes = b""
 
 
 class Checkpoint(Generic[_State]):
@@ -94,7 +99,7 @@ class Checkpoint(Generic[_State]):
 
     `state` is what an earlier run has recorded, or what was passed to `begin`. It is None if there
     is nothing to resume. Unless the checkpoint `is_kept`, nothing is stored. With `on_failure`, a
-    failure of the storage is passed to it instead of being raised.
+    failure of the storage is passed to it instead of being raised. `cipher` seals the state.
 
     `lease` is the lease in PD under which hosts may be writing, or 0. It is stored with the state.
     `permit` does for a local worker what `guard` does for this process.
@@ -107,9 +112,10 @@ class Checkpoint(Generic[_State]):
         subject: CheckpointSubject,
         lock: RepositoryLock | None,
         on_failure: Callable[[StorageError], None] | None = None,
+        cipher: Cipher | None = None,
     ) -> None:
         self._storage, self.name, self._subject, self._lock = storage, name, subject, lock
-        self._on_failure = on_failure
+        self._on_failure, self._cipher = on_failure, cipher
         self._pause = _LOCAL_SECONDS if storage.url.startswith("local:") else _CLOUD_SECONDS
         self._threads = threading.RLock()
         self._next_save = 0.0
@@ -127,7 +133,12 @@ class Checkpoint(Generic[_State]):
         try:
             if content:
                 stored = _unpack(content)
-                self.state, self.lease = msgspec.json.decode(stored.state, type=kind), stored.lease
+                state: bytes | None = bytes(stored.state)
+                if stored.sealed and self._cipher is not None:
+                    state = self._cipher.unseal(stored.sealed, self.name.encode())
+                if state is None:
+                    return False
+                self.state, self.lease = msgspec.json.decode(state, type=kind), stored.lease
         except (msgspec.MsgspecError, ValueError):
             return False
         return True
@@ -166,10 +177,19 @@ class Checkpoint(Generic[_State]):
             started_at = time.monotonic()
             with self._storing():
                 self._lock.check()
-                self._storage.write(self.name, _pack(self._subject, self.state, self.lease))
+                self._storage.write(self.name, self._pack())
             now = time.monotonic()
             self._next_save = now + max(self._pause, _PATIENCE * (now - started_at))
             self._is_changed = False
+
+    def _pack(self) -> bytes:
+        state, sealed = msgspec.json.encode(self.state), b""
+        if self._cipher is not None:
+            state, sealed = b"null", self._cipher.seal(state, self.name.encode())
+        line = msgspec.json.encode(
+            _CheckpointFile(self._subject, msgspec.Raw(state), self.lease, sealed)
+        )
+        return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
 
     def guard(self) -> float:
         """Raise StorageError if another run has taken over the checkpoint's lock.
@@ -229,13 +249,6 @@ class Checkpoint(Generic[_State]):
                             yield subject.description
 
 
-def _pack(subject: CheckpointSubject, state: object, lease: int) -> bytes:
-    line = msgspec.json.encode(
-        _CheckpointFile(subject, msgspec.Raw(msgspec.json.encode(state)), lease)
-    )
-    return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
-
-
 def _unpack(content: bytes) -> _CheckpointFile:
     if content.startswith(_OLD_START):
         files = Numbers()
@@ -259,6 +272,7 @@ def open_checkpoint(
     *,
     resumes: bool,
     is_optional: bool = False,
+    cipher: Cipher | None = None,
 ) -> Iterator[Checkpoint[_State]]:
     """Lock and read the checkpoint of the restore that `digest` identifies.
 
@@ -293,7 +307,7 @@ def open_checkpoint(
             storage = NoopStorage()
             lock = stack.enter_context(repository_lock(storage, "restore"))
         checkpoint = Checkpoint[_State](
-            storage, name, subject, lock, warn_once if is_optional else None
+            storage, name, subject, lock, warn_once if is_optional else None, cipher
         )
         if lock is not None and checkpoint.is_kept:
             checkpoint.permit = LockPermit(spec, lock.of.name, lock.token, is_optional)

@@ -86,7 +86,7 @@ def run_host_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], 
         with PrivateFolder("bkctl-job-", job.work_dir) as folder, heartbeat.waiting():
             target, stores = job.target, _connect(job.target)
             take, guard = _throttle(target, job.work_dir), partial(job.permit, stores.pd)
-            loader = loader_for(stores, target.layout, take, target.deadline, guard)
+            loader = loader_for(stores, target.layout, take, target.deadline, guard, job.storage)
             root = Path(job.storage.path) if job.storage.scheme == "local" else None
             host = HostContext(_storage.get(job.storage), root, loader, folder)
             emit(job.work(host, job.argument))

@@ -127,7 +127,9 @@ class IndexRepair:
             counts: list[int] = []
             for index in removal.indexes:
                 deletes = self._dangling(removal, index, counts)
-                for files in write_records(deletes, self._plan.end_ts + 1, folder):
+                for files in write_records(
+                    deletes, self._plan.end_ts + 1, folder, cipher=loader.cipher
+                ):
                     loader.load_all(files)
             self._tables[number] = replace(
                 self._tables[number], removed_entries=sum(counts), has_dangling_entries=False

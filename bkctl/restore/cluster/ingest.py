@@ -6,28 +6,34 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.clients.importing import Guard, Importer, SstPart, unguarded
+from bkctl.clients.importing import Guard, Importer, SstPart
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.process import heartbeat
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
 from bkctl.restore.cluster.preflight import Layout
-from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.limit import RateLimit, TokenBucket
+from bkctl.storage.scratch import append_iv, open_scratch, scratch_cipher
+from bkctl.storage.spec import StorageSpec
 from bkctl.verify.files.file import WRITE
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 
 class _Source:
     """An open SST file. `next_key` is its first key that is not ingested yet, or empty."""
 
-    def __init__(self, file: RecordFile, reader: FileReader, name: str) -> None:
+    def __init__(self, file: RecordFile, reader: SstSource, name: str) -> None:
         self.file, self.reader, self.name = file, reader, name
         self.sst = SstReader(reader, name)
         self.next_key = self.first_key = _first_key(self.sst, None)
@@ -41,12 +47,14 @@ class Loader(Struct, frozen=True):
 
     - `has_plain_keys`: the keys have no timestamp suffix (RawKV before API V2).
     - `seconds`: how long to retry if a Region rejects its data.
+    - `cipher`: the key for the restore's temporary files, if they must be encrypted.
     """
 
     stores: StoreClient
     importer: Importer
     has_plain_keys: bool
     seconds: float
+    cipher: Cipher | None = None
 
     def load_all(self, files: Sequence[RecordFile], backup_name: str = "") -> None:
         """Ingest the files of one key range together, Region by Region, and delete them.
@@ -57,7 +65,7 @@ class Loader(Struct, frozen=True):
         """
         name = backup_name or files[-1].path.name
         with ExitStack() as stack:
-            readers = [stack.enter_context(FileReader(file.path)) for file in files]
+            readers = [stack.enter_context(file.open()) for file in files]
             sources = [
                 _Source(file, reader, name) for file, reader in zip(files, readers, strict=True)
             ]
@@ -86,18 +94,29 @@ class Loader(Struct, frozen=True):
         """
         path, family, key = source.file.path, source.file.family, source.next_key
         sst, last_key, properties = source.sst, source.last_key, source.file.properties
+        reader, cipher = source.reader, source.file.cipher
         if key != source.first_key or last_key >= end or not is_extensible(sst):
             path, found = path.with_name(f"{path.name}.cut"), self.properties_for(family)
             cuts.callback(path.unlink, missing_ok=True)
-            write_key_range(
-                source.reader, source.name, path, key, end, heartbeat.beat, on_records=found.add
+            done = write_key_range(
+                reader,
+                source.name,
+                path,
+                key,
+                end,
+                heartbeat.beat,
+                on_records=found.add,
+                cipher=cipher,
             )
-            sst = SstReader(cuts.enter_context(FileReader(path)), source.name)
+            assert done is not None
+            append_iv(path, done.cipher_iv)
+            reader = cuts.enter_context(open_scratch(path, cipher))
+            sst = SstReader(reader, source.name)
             last_key, properties = _last_key(sst), found.finish()
         ending = FileTail(source.reader.size, b"")
         if properties is not None:
             ending = tail_with_properties(sst, properties)
-        return SstPart(path, ending, family, self._region_key(key), self._region_key(last_key))
+        return SstPart(reader, ending, family, self._region_key(key), self._region_key(last_key))
 
     def properties_for(self, family: str) -> TikvProperties:
         """Return a collector of the table properties that TiKV needs in a column family."""
@@ -113,11 +132,15 @@ def loader_for(
     layout: Layout,
     take: Callable[[int], None] | None,
     seconds: float,
-    guard: Guard = unguarded,
+    guard: Guard,
+    source: StorageSpec,
 ) -> Loader:
-    """Return a `Loader` whose uploads `take` throttles, and that retries for `seconds`."""
+    """Return a `Loader` whose uploads `take` throttles, and that retries for `seconds`.
+
+    `source` is the storage that is restored from.
+    """
     importer = Importer(stores, layout.api_version, take, guard)
-    return Loader(stores, importer, layout.has_plain_keys, seconds)
+    return Loader(stores, importer, layout.has_plain_keys, seconds, scratch_cipher(source.has_key))
 
 
 def throttle(stores: StoreClient, folder: Path, rate: int | None) -> Callable[[int], None] | None:

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.maintain.fetch.download import FileFetcher, PlannedFile
+from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, PlannedFile
 from bkctl.process import bugs, heartbeat
 from bkctl.restore.cluster.changed_sums import ChangedSums
 from bkctl.restore.cluster.host_worker import HostContext
@@ -102,13 +102,19 @@ class _LoadJob(Struct, frozen=True):
 
 def _load(host: HostContext, job: _LoadJob) -> Finding | list[Expected]:
     fetcher = FileFetcher(
-        host.storage, host.local_root, host.folder, verify=job.verify, cipher=job.cipher
+        host.storage,
+        host.local_root,
+        host.folder,
+        verify=job.verify,
+        cipher=job.cipher,
+        scratch=host.loader.cipher,
     )
     expected: list[Expected] = []
     for group, sources in zip(job.groups, job.sources, strict=True):
         names = " and ".join(each.shown_name for each in group)
         with bugs.working_on(names):
             files, changed = [], _changed_sums(host, group, sources) if job.verify else None
+            copies: dict[bytes, RecordFile] = {}
             for planned in group:
                 heartbeat.beat()
                 properties = host.loader.properties_for(planned.family)
@@ -117,9 +123,13 @@ def _load(host: HostContext, job: _LoadJob) -> Finding | list[Expected]:
                 if ready.finding is not None:
                     return ready.finding
                 if ready.path is not None:
-                    files.append(RecordFile(ready.path, planned.family, properties.finish()))
+                    files.append(
+                        RecordFile(ready.path, planned.family, properties.finish(), ready.cipher)
+                    )
+                    if planned.file.sha256 and ready.how is not FetchMethod.REWRITTEN:
+                        copies[planned.file.sha256] = files[-1]
             own = [replace(sources[0], sums=changed.sums())] if changed else sources
-            expected += read_with_copies(own, host.storage, (each.path for each in files))
+            expected += read_with_copies(own, host.storage, copies)
             host.loader.load_all(files, names)
     return expected
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec import Struct
@@ -25,7 +26,11 @@ from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.write.writer import Compression, SstWriter
+from bkctl.storage.scratch import ScratchReader, append_iv, open_scratch
 from bkctl.verify.files.file import DEFAULT, WRITE
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 PIECE_BYTES = 64 << 20
 """The size of keys and values at which a batch of SST files is finished and a new one starts."""
@@ -41,12 +46,17 @@ class RecordFile(Struct, frozen=True):
     """A temporary SST file with records of one column family, ready to be ingested into TiKV.
 
     The code that ingests the file must delete it afterwards. `properties` are TiKV's table
-    properties, if they must be added in the upload.
+    properties, if they must be added in the upload. `cipher` is its key as a temporary file.
     """
 
     path: Path
     family: str
     properties: Mapping[str, bytes] | None = None
+    cipher: Cipher | None = None
+
+    def open(self) -> ScratchReader:
+        """Open the file for reading its plaintext."""
+        return open_scratch(self.path, self.cipher)
 
 
 class TikvProperties:
@@ -72,16 +82,21 @@ class TikvProperties:
 
 
 def write_records(
-    batches: Iterable[PairBatch], ts: int, folder: Path, piece_bytes: int = PIECE_BYTES
+    batches: Iterable[PairBatch],
+    ts: int,
+    folder: Path,
+    piece_bytes: int = PIECE_BYTES,
+    *,
+    cipher: Cipher | None = None,
 ) -> Iterator[tuple[RecordFile, ...]]:
     """Write sorted pairs as MVCC records committed at `ts`, and yield the SST files in batches.
 
     The files have TiKV's table properties. Those of one batch must be ingested together, and its
     default CF file comes first. Batches are written lazily into `folder`, which must not
-    be shared. Raise StorageError if writing fails, and CorruptionError if the keys are not in
-    ascending order.
+    be shared, and encrypted with `cipher`. Raise StorageError if writing fails, and CorruptionError
+    if the keys are not in ascending order.
     """
-    piece, number = _SstBatch(folder, 0, ts), 0
+    piece, number = _SstBatch(folder, 0, ts, cipher), 0
     try:
         for batch in batches:
             rest = batch
@@ -93,7 +108,7 @@ def write_records(
                 if piece.size >= piece_bytes:
                     yield piece.finish()
                     number += 1
-                    piece = _SstBatch(folder, number, ts)
+                    piece = _SstBatch(folder, number, ts, cipher)
         if piece.size:
             yield piece.finish()
     finally:
@@ -103,10 +118,10 @@ def write_records(
 class _SstBatch:
     """One batch of SST files: a write CF file, and a default CF file if any value needs it."""
 
-    def __init__(self, folder: Path, number: int, ts: int) -> None:
+    def __init__(self, folder: Path, number: int, ts: int, cipher: Cipher | None) -> None:
         self._ts = ts
-        self._values = _FamilyWriter(folder / f"{number:06d}_default.sst", DEFAULT)
-        self._writes = _FamilyWriter(folder / f"{number:06d}_write.sst", WRITE)
+        self._values = _FamilyWriter(folder / f"{number:06d}_default.sst", DEFAULT, cipher)
+        self._writes = _FamilyWriter(folder / f"{number:06d}_write.sst", WRITE, cipher)
         self.size = 0
 
     def add(self, batch: PairBatch) -> None:
@@ -156,15 +171,15 @@ def _write_records(batch: PairBatch, is_short: Mask, ts: int) -> ByteStrings:
 class _FamilyWriter:
     """Writes the SST file of one column family, creating it only if there are records."""
 
-    def __init__(self, path: Path, family: str) -> None:
-        self._file = RecordFile(path, family)
+    def __init__(self, path: Path, family: str, cipher: Cipher | None) -> None:
+        self._file = RecordFile(path, family, cipher=cipher)
         self._sst: SstWriter | None = None
         self._properties = TikvProperties(has_versions=family == WRITE)
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> int:
         """Append at least one record, and return the size of the keys and values."""
         if self._sst is None:
-            self._sst = SstWriter(self._file.path, _COMPRESSION)
+            self._sst = SstWriter(self._file.path, _COMPRESSION, cipher=self._file.cipher)
         self._sst.write_columns(keys, values)
         self._properties.add(keys, values)
         return int(keys.lengths.sum() + values.lengths.sum())
@@ -172,7 +187,8 @@ class _FamilyWriter:
     def finish(self) -> RecordFile | None:
         if self._sst is None:
             return None
-        self._sst.finish(self._properties.finish(), sync=False)
+        done = self._sst.finish(self._properties.finish(), sync=False)
+        append_iv(done.path, done.cipher_iv)
         self._sst = None
         return self._file
 

@@ -192,7 +192,9 @@ class SettingsRestore:
         """
         pairs = sorted((each.key, each.value) for each in self._found.auto_increments)
         if versions := [BackedUpVersion(*each) for each in pairs]:
-            for files in write_records([PairBatch.of(versions)], end_ts + 1, folder):
+            for files in write_records(
+                [PairBatch.of(versions)], end_ts + 1, folder, cipher=loader.cipher
+            ):
                 loader.load_all(files)
 
     @cached_property

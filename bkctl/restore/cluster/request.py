@@ -58,4 +58,4 @@ class ClusterRequest(Struct, frozen=True):
     ) -> Loader:
         """Return a loader for this machine, with the restore's rate limit and retry deadline."""
         take = throttle(stores, folder, self.what.fetching.rate_limit)
-        return loader_for(stores, layout, take, self.deadline, guard)
+        return loader_for(stores, layout, take, self.deadline, guard, self.what.backup.storage)

@@ -97,7 +97,9 @@ class TtlSwitch:
 
         def write(ts: int, pairs: Iterable[tuple[bytes, bytes]]) -> None:
             if versions := [BackedUpVersion(*each) for each in pairs]:
-                for files in write_records([PairBatch.of(versions)], ts, folder):
+                for files in write_records(
+                    [PairBatch.of(versions)], ts, folder, cipher=loader.cipher
+                ):
                     loader.load_all(files)
 
         for prefix, tables in self._tables.items():

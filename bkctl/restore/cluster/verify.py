@@ -21,7 +21,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from itertools import chain, groupby, islice, pairwise
-from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -39,8 +38,6 @@ from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.process import bugs, heartbeat
 from bkctl.process.phases import phase
-from bkctl.repository.backup_dir.encryption import plain_reader
-from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.loaded_chain import LoadedChain
@@ -49,10 +46,10 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
 from bkctl.repository.read.repaired_chain import Replacement
 from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
-from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import Storage
 
 _FIRST_PAIRS = 32
@@ -191,24 +188,20 @@ class ExpectedSource(Struct, frozen=True):
 
 
 def read_with_copies(
-    sources: Sequence[ExpectedSource], storage: Storage, paths: Iterable[Path]
+    sources: Sequence[ExpectedSource], storage: Storage, copies: Mapping[bytes, RecordFile]
 ) -> Iterator[Expected]:
-    """Read `sources`, and use the local files `paths` in place of those with the same SHA-256."""
-    copies: dict[bytes, Path] = {}
-    files = {file for each in sources for layer in each.excerpt.layers for file in layer.files}
-    for path in paths if sources else ():
-        with FileReader(path) as reader:
-            size = reader.size
-        for file in (each for each in files if each.size == size):
-            with Replacement(path, file).open() as copy:
-                # In CTR mode, decrypting the plaintext gives the stored bytes again.
-                views = copy, plain_reader(copy, file, sources[0].excerpt.cipher)
-                if any(HashingReader(each).digest() == file.sha256 for each in views):
-                    copies[file.sha256] = path
+    """Read `sources`, and use the fetched `copies` in place of the files with their SHA-256."""
 
     def local(layer: ExcerptLayer) -> ExcerptLayer:
-        files = tuple(replace(e, cipher_iv=b"") if e.sha256 in copies else e for e in layer.files)
-        own = {e.name: Replacement(copies[e.sha256], e) for e in files if e.sha256 in copies}
+        files = tuple(
+            replace(e, cipher_iv=b"", chunk_tags=b"") if e.sha256 in copies else e
+            for e in layer.files
+        )
+        own = {
+            e.name: Replacement(copy.path, e, copy.cipher)
+            for e in files
+            if (copy := copies.get(e.sha256))
+        }
         return replace(layer, files=files, replacements={**layer.replacements, **own})
 
     for each in sources:

@@ -67,7 +67,6 @@ from bkctl.restore.overwrite.schema_match import (
 from bkctl.restore.overwrite.ttl import ExpiryWatch
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
-from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.url import open_storage
 from bkctl.tidb.schema.ddl import quoted
@@ -510,7 +509,8 @@ class _OverwriteRun:
                 split_regions(part.stores, [_first_key(files[-1])])
                 loader.load_all(files)
 
-            for files in write_records(announcer.announced(changes), ts, folder, PIECE_BYTES):
+            announced = announcer.announced(changes)
+            for files in write_records(announced, ts, folder, PIECE_BYTES, cipher=loader.cipher):
                 space.take(_first_key(files[-1]), sum(each.path.stat().st_size for each in files))
                 loading.append(threads.submit(load, files))
                 if len(loading) >= jobs:
@@ -615,7 +615,7 @@ def _steps(changes: Iterator[PairBatch]) -> Iterator[tuple[list[Change], int]]:
 
 def _first_key(file: RecordFile) -> bytes:
     """Return the first raw user key of an SST file."""
-    with FileReader(file.path) as reader:
+    with file.open() as reader:
         return split_versioned(next(SstReader(reader, file.path.name).entries(None))[0])[0]
 
 

@@ -55,7 +55,8 @@ def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceTotals]
     def write(batches: Iterator[PairBatch]) -> None:
         # The commit timestamp is taken late, because a backup of the target cluster between that
         # timestamp and the ingestion would miss the records.
-        for files in write_records(batches, host.loader.stores.pd.tso(), host.folder):
+        ts = host.loader.stores.pd.tso()
+        for files in write_records(batches, ts, host.folder, cipher=host.loader.cipher):
             host.loader.load_all(files)
 
     return [move_slice(each, host.storage, write) for each in slices]

@@ -167,6 +167,7 @@ class _TableRestore:
                 warn,
                 resumes=into.resume,
                 is_optional=into.checkpoint_storage is None and not into.resume,
+                cipher=into.what.backup.cipher,
             )
         )
         self._fence = Fence(self._pd, self._checkpoint, self._warn)

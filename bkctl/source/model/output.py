@@ -16,6 +16,7 @@ from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.source.worker.messages import ScanTask
 from bkctl.sst.write.writer import Compression, SstFormat
 from bkctl.storage.limit import RateLimit
+from bkctl.storage.scratch import scratch_cipher
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -85,6 +86,13 @@ class ScanOutput(Struct, frozen=True):
         Runs with separate checkpoint directories, such as per-store backups, get different names.
         """
         return self.name if self.records == CHECKPOINT_FOLDER else f"{self.name}/{self.records}"
+
+    def staging_cipher(self, is_encrypted: bool) -> Cipher | None:
+        """Return a random key for the staged files of a source that `is_encrypted`.
+
+        None is needed if the files are encrypted anyway, or are staged inside the storage itself.
+        """
+        return scratch_cipher(is_encrypted and self.cipher is None and self.spec.scheme != "local")
 
     @contextlib.contextmanager
     def staging(self, work_dir: Path | None) -> Iterator[Path]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -13,7 +12,6 @@ from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.process.capacity import cores
 from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.salvaged_stores import SalvagedStores
-from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange, Plan
 from bkctl.source.consumer import StoredRangeConsumer
 from bkctl.source.dispatch.coalesce_ranges import members_of
@@ -26,9 +24,6 @@ from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.flashback import without_flashbacks
 from bkctl.source.worker.messages import ScanTask
 
-if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
-
 
 def build_task(reading: Reading, read: ReadPlan, output: ScanOutput, staging: Path) -> ScanTask:
     """Return the workers' settings for scanning the plan `read` into `output`."""
@@ -38,7 +33,7 @@ def build_task(reading: Reading, read: ReadPlan, output: ScanOutput, staging: Pa
         snapshots=tuple(each.snapshot for each in read.reads),
         decides_locks=request.resolve_locks,
         api_version=stores.ident.api_version,
-        staging_cipher=_staging_cipher(reading.stores, output),
+        staging_cipher=output.staging_cipher(any(each.is_encrypted for each in stores.sources)),
         base=() if reading.base.chain is None else reading.base.chain.backups,
         oldest_history_ts=_oldest_history_ts(reading),
         reads_all=reading.reads_all,
@@ -125,20 +120,6 @@ def _routes(chosen: ClusterRegions, allow_minority: bool) -> list[BackupRange]:
         for region in chosen.region_map.regions
         if region.id in numbers and region.id not in excluded
     ]
-
-
-def _staging_cipher(stores: Stores, output: ScanOutput) -> Cipher | None:
-    """Return a random cipher that keeps an encrypted store's data out of plaintext temporary files.
-
-    Return None if none is needed: no store is encrypted, the backup files are encrypted anyway, or
-    the temporary files are written inside the backup storage itself.
-    """
-    is_encrypted = any(source.is_encrypted for source in stores.sources)
-    if not is_encrypted or output.cipher or output.storage.staging_dir(output.staging_name):
-        return None
-    from bkctl.codec.cipher import random_cipher
-
-    return random_cipher()
 
 
 def scan_once(

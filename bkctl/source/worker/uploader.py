@@ -188,7 +188,7 @@ class Saver:
         self, file: BackupFile, staged: FinishedSst, staging_cipher: Cipher
     ) -> BackupFile:
         """Decrypt and save a staged file, and return its metadata with the plaintext's checksum."""
-        from bkctl.source.worker.decrypted_file import DecryptedBackupFile
+        from bkctl.storage.decrypted_file import DecryptedBackupFile
 
         with DecryptedBackupFile(staged, staging_cipher) as plain:
             self._store({file.name: plain.path})

@@ -7,11 +7,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
+from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CancelledError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.regions.spans import keys_span
 from bkctl.source.model.output import ScanOutput
+from bkctl.storage.scratch import write_scratch
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verify.rows.task import RowCheckPass
 
@@ -28,14 +32,16 @@ Scan = Callable[..., "RunResult"]
 
 
 @contextlib.contextmanager
-def sharing(tables: CheckedTables, context: RunContext, work_dir: Path | None) -> Iterator[Path]:
-    """Write the table schemas to a temporary file that the workers can read, and yield its path."""
+def sharing(
+    tables: CheckedTables, context: RunContext, work_dir: Path | None
+) -> Iterator[RowCheckPass]:
+    """Write the table schemas to an encrypted temporary file, and yield a task that reads it."""
     with PrivateFolder("bkctl-rows-", work_dir) as folder:
-        path = folder / "tables"
+        path, cipher = folder / "tables", random_cipher()
         with temp_file_errors(folder):
-            path.write_bytes(tables.encode())
+            write_scratch(path, tables.encode(), cipher)
         context.workers.share_file(path)
-        yield path
+        yield RowCheckPass(path, cipher)
 
 
 @contextlib.contextmanager
@@ -48,11 +54,11 @@ def scanning(
 
     The function raises CancelledError, and the error of a host that made a range fail.
     """
-    with sharing(tables, context, work_dir) as path, open_storage(_NOWHERE) as storage:
+    with sharing(tables, context, work_dir) as task, open_storage(_NOWHERE) as storage:
 
         def scan(keys: KeySet, **fields: Any) -> RunResult:
             others = [keys_span(each, is_raw=False) for each in (ALL_KEYS - keys).ranges]
-            output = ScanOutput(storage, _NOWHERE, "rows", consumer=RowCheckPass(path, **fields))
+            output = ScanOutput(storage, _NOWHERE, "rows", consumer=replace(task, **fields))
             result = source.scan(output, others, context)
             if result.cancelled:
                 raise CancelledError(0)

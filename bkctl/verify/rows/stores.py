@@ -75,8 +75,8 @@ class FirstPass:
         if self._tables is None:
             yield None
             return
-        with sharing(self._tables, context, self._reading.request.source.work_dir) as path:
-            yield RowCheckPass(path, reads_all=True)
+        with sharing(self._tables, context, self._reading.request.source.work_dir) as task:
+            yield replace(task, reads_all=True)
 
     def take(self, result: RunResult, newest_ts: int) -> tuple[int, int] | None:
         """Compare each table with its indexes from the scan's `result`, and keep the findings.

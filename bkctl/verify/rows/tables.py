@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import lz4.block
 import msgspec
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.storage.scratch import read_scratch
 from bkctl.tidb.schema.counters import has_separate_counters
 from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
@@ -27,6 +29,9 @@ from bkctl.tidb.values.supported_features import read_known_model
 from bkctl.verify.rows.counters import Counter, counters_of
 from bkctl.verify.rows.report import Skip, SkippedCheck, TablePlace
 from bkctl.verify.rows.value_hashes import has_sort_key
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _NO_COUNTERS = dict.fromkeys(("auto_inc_id", "auto_inc_id_extra", "auto_rand_id"), 0)
 
@@ -92,9 +97,9 @@ class CheckedTables(Struct, frozen=True):
 
 
 @lru_cache(maxsize=1)
-def load_tables(path: Path) -> CheckedTables:
+def load_tables(path: Path, cipher: Cipher | None) -> CheckedTables:
     """Read the schemas of the tables to check from the file that the main process wrote."""
-    return msgspec.msgpack.decode(path.read_bytes(), type=CheckedTables)
+    return msgspec.msgpack.decode(read_scratch(path, cipher), type=CheckedTables)
 
 
 @lru_cache(maxsize=4)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from bkctl.source.consumer import Consumer
 
 if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
     from bkctl.source.consumer import RangeOutput, RangeScan
     from bkctl.verify.rows.messages import PartId
 
@@ -17,6 +18,7 @@ class RowCheckPass(Consumer, frozen=True):
 
     By default, they count and hash the rows and indexes of all tables in the schema file `tables`.
 
+    - `cipher`: the key of that temporary file.
     - `reads_all`: whether keys outside these tables are read and counted too, as a backup does.
     - `sketched`: if set, build a `Sketch` of each of these indexes instead.
     - `listed`: if set, list rows and their entries instead. Each item is an index and the truncated
@@ -24,6 +26,7 @@ class RowCheckPass(Consumer, frozen=True):
     """
 
     tables: Path
+    cipher: Cipher | None = None
     reads_all: bool = False
     sketched: tuple[PartId, ...] = ()
     listed: tuple[tuple[PartId, tuple[int, ...]], ...] = ()
@@ -32,7 +35,7 @@ class RowCheckPass(Consumer, frozen=True):
         from bkctl.verify.rows.passes import Listing, Sketching, Summing
         from bkctl.verify.rows.tables import load_tables
 
-        tables = load_tables(self.tables)
+        tables = load_tables(self.tables, self.cipher)
         if self.listed:
             return Listing(tables, dict(self.listed))
         if self.sketched:

@@ -95,7 +95,6 @@ source.dispatch.split_ranges MIN_PIECE_SIZE:16384
 source.replicas.digests CHUNK_KEYS:4 _BATCH_BYTES:1024 _LOCKS_AT_A_TIME
 source.scan.range_sizes _MIN_ENCRYPTED_PIECE_SIZE:16384 _MIN_GROWN_PIECE_SIZE:16384
 source.scan.run _SEGMENTS:4
-source.worker.decrypted_file _CHUNK:64
 source.worker.key_lists _OBJECT_BYTES:256
 source.worker.main _SHARED_RANGES
 source.worker.raw_range PLAIN_FILE_SIZE:16384
