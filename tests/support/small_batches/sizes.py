@@ -53,6 +53,7 @@ mvcc.scan.snapshot_scan _LOCKS_AT_A_TIME _LONG_BATCH_BYTES:1024
 pitr.log.damage _PARTS_AT_A_TIME
 pitr.log.part_index _FILES_AT_A_TIME
 pitr.log.part_reader _CHUNK:16
+pitr.log.seen_flushes _HOURS_AT_A_TIME
 pitr.log.sorting RUN_BYTES:4096 MAX_RUNS:2 _BLOCK_BYTES:64
 pitr.log.sst_records _CHUNK:64
 pitr.replay.fill _BATCH_BYTES:64
@@ -146,6 +147,7 @@ verify.rows.passes _BATCH_BYTES:4096
 # Constants that are named like a batch size, but are part of a format or a multiple of its blocks,
 # limit an input, or are estimates or ratios.
 _KEPT = """
+codec.chunk_tags CHUNK
 codec.crc64 _LONGEST_WINDOW
 codec.log _CHUNK
 export.formats.transaction_size TRANSACTION_BYTES
@@ -157,6 +159,7 @@ maintain.fetch.download _CHUNK _MIN_CHUNK
 mvcc.scan.default_cf_values _FEW
 mvcc.scan.lock_watch _MOST_BYTES
 mvcc.scan.overlay_records _HASH_BYTES
+pitr.replay.loss_signs MOST_RECORDS
 pitr.replay.row_audit _MOST_KEYS
 raft.raft_apply.apply_process _COPY_BYTES
 raft.raft_apply.encrypted_kv _RECORD_BYTES
