@@ -53,6 +53,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
 from bkctl.repository.retention.base_locks import retain_bases_of
@@ -402,6 +403,7 @@ def publish(
     report = with_unknown_features(report, files, setup.storage, setup.base.chain, request, notify)
     report = structs.replace(report, lineages=claimed.lineages)
     retain_bases_of(setup.storage, report)
+    report = with_catalog_fields(claimed.backup_dir, meta, report)
     report = claimed.backup_dir.publish(meta, report, repository.lock.check)
     if request.gc_hold is not None:
         request.gc_hold.move_on()

@@ -9,6 +9,7 @@ from msgspec import Struct
 from bkctl.regions.spans import Span
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
 from bkctl.repository.catalog.cache import lists_folder
+from bkctl.repository.catalog.scope import series_id
 from bkctl.repository.catalog.summary import join_rules
 from bkctl.source.checkpoints import finished_span
 from bkctl.source.model.context import Reading
@@ -56,6 +57,7 @@ class BackupSetup(Reading, frozen=True, kw_only=True):
                 self.scope.window,
                 join_rules(request.filter_rules),
                 request.cipher.check_value if request.cipher else "",
+                series_id(request.cipher, self.scope.window, join_rules(request.filter_rules)),
             ),
         )
 

@@ -143,7 +143,7 @@ def test_a_wrong_key_is_no_finding_but_fails_status(site):
     done = site.run("status", "--json", *KEY, "22" * 16)
     assert (done.code, done.document["status"]) == (5, "wrong_key")
     done = site.run("status", "--warnings-only")
-    assert (done.code, "a restore with these settings would fail" in done.stderr) == (0, True)
+    assert (done.code, done.stderr) == (0, "")
 
 
 @pytest.mark.parametrize("finder", ["verify", "restore", "copy", "merge"])

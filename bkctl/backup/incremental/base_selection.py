@@ -20,6 +20,7 @@ from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.catalog.chain import MAY_BE_WRONG
 from bkctl.repository.catalog.listing import Catalog, read_catalog
@@ -281,6 +282,7 @@ def with_reached(storage: Storage, subject: BackupIdentity, base: BaseBackup) ->
         backup
         for backup in _read_catalog(storage).backups
         if backup.is_whole
+        and backup.facts.trust is not Trust.PUBLIC
         and backup.facts.tables in ("", subject.tables)
         and _find_difference(backup, subject) is None
     ]
@@ -358,6 +360,7 @@ def find_base_of_window(
         backup
         for backup in catalog.chains.oldest_first
         if (backup.is_whole or backup.damage)
+        and not backup.is_unadopted
         and backup.facts.tables == subject.tables
         and _find_difference(backup, subject) is None
         and (backup.facts.base or not catalog.chains.is_orphan(backup))
@@ -400,11 +403,7 @@ def _newest_intact(
         except CorruptionError as e:
             return None, str(e)
         if _usable_keys(loaded, subject, found.facts.end_ts or 0):
-            base = _create_base(found, loaded)
-            # The digests of an unencrypted base cannot match those of an encrypted backup, and its
-            # segments would bring their first keys into the new report.
-            has_same_key = found.facts.key_check == subject.key_check
-            return base if has_same_key else structs.replace(base, sums=()), problem
+            return _create_base(found, loaded), problem
     return None, problem
 
 
@@ -472,12 +471,15 @@ def _is_related(catalog: Catalog, backup: BackupSummary, subject: BackupIdentity
     """Return whether `backup` has the table filter and the encryption key of `subject`."""
     facts = backup.facts
     has_same_settings = (facts.tables, facts.key_check) == (subject.tables, subject.key_check)
-    return has_same_settings and not backup.is_clone and _fits_key(catalog, backup, subject)
+    is_foreign = backup.is_clone or backup.is_unadopted
+    return has_same_settings and not is_foreign and _fits_key(catalog, backup, subject)
 
 
 def _fits_key(catalog: Catalog, backup: BackupSummary, subject: BackupIdentity) -> bool:
-    """Return whether the key of `subject` decrypts `backup` and the files that it builds on."""
-    return {backup.facts.key_check, catalog.chains.key_of(backup)} <= {"", subject.key_check}
+    """Return whether the key of `subject` is that of `backup`, and decrypts its bases."""
+    facts = backup.facts
+    is_same = facts.key_check == subject.key_check and facts.trust is not Trust.PUBLIC
+    return is_same and catalog.chains.key_of(backup) in ("", subject.key_check)
 
 
 def _describe_missing_kind(catalog: Catalog, subject: BackupIdentity) -> str:

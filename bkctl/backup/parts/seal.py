@@ -50,6 +50,7 @@ from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
+from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.repository.retention.base_locks import retain_bases_of
@@ -580,6 +581,7 @@ class _Sealing:
             report = structs.replace(report, notes=(*report.notes, max(later)))
         warnings = list(self._describe_store_problems(quorum))
         retain_bases_of(self._folder.storage, report)
+        report = with_catalog_fields(self._folder.backup_dir, meta, report)
         report = self._folder.backup_dir.publish(meta, report, check)
         with contextlib.suppress(StorageError):  # the backup is already published
             self._folder.clear(file.name for file in files)

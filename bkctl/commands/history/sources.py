@@ -304,6 +304,7 @@ def _admit(
     from bkctl.history.schemas import physical_tables
     from bkctl.keys import ALL_KEYS
     from bkctl.repository.backup_dir.table_scope import keys_of_ids
+    from bkctl.repository.overrules import Overrule, Overrules
     from bkctl.repository.read.gate import ReadGate
     from bkctl.tidb.table_filter import TableFilter
     from bkctl.tidb.tablecodec import SCHEMA_KEYS
@@ -311,7 +312,9 @@ def _admit(
     spec, keys = sources.backups.spec(chain.cipher), ALL_KEYS
     if rules:
         # Finding the tables reads the history's DDL, which is rarely needed here.
-        (trial := ReadGate(only_shows=True)).admit(spec, chain.chain, keys, chain.catalog)
+        current_gate().authenticate(spec, chain.chain, chain.catalog)
+        trial = ReadGate(Overrules([Overrule.FINDINGS]), only_shows=True)
+        trial.admit(spec, chain.chain, keys, chain.catalog)
         if not trial.exit_code():
             return
         wanted = TableFilter.parse(rules)

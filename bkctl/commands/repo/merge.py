@@ -19,6 +19,7 @@ from bkctl.commands.options.repository import Backups, WaitLock
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
+from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.read_gate import current_gate
@@ -181,7 +182,7 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.record_result(
-        document := request.gate.fields() | _document(result),
+        document := request.gate.fields() | cross_check_fields() | _document(result),
         name=result.name,
         files=len(result.chain.files),
         size=result.chain.size,
@@ -254,6 +255,7 @@ def _print(result: MergeResult) -> None:
         _print_lines(page, list(read_place_lines(result.read_on)))
     else:
         _print_plan(page, result)
+    print_cross_check(page)
 
 
 def _print_plan(page: Page, result: MergeResult) -> None:

@@ -33,7 +33,7 @@ from bkctl.ui.terminal.output import Page, print_json
 from bkctl.verify.level import Level
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from bkctl.codec.cipher import Cipher
     from bkctl.process.events import Listener
@@ -219,6 +219,8 @@ class _Run:
         its JSON object includes the results of the rest. An error in one backup does not end the
         run, unless it is the only item to verify (`is_alone`).
         """
+        from bkctl.repository.catalog.adoption import unauthenticated_in
+
         chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
         wanted, hosts = set(names), verifier.workers.hosts
         keyed = _needing_key(verifier, names, newest, self._options)
@@ -244,7 +246,11 @@ class _Run:
                 if is_named and bases is None and name in known:
                     found = self._noting_bases(found, chains, known[name], wanted)
                 found = _with_place(self._with_tables(found, spec), hosts)
-                self._done[name] = found, self._report(found)
+                has_key = self._cipher is not None
+                without_hmac = (
+                    unauthenticated_in(chains.ancestry(known.get(name))) if has_key else []
+                )
+                self._done[name] = found, self._report(found, without_hmac[::-1])
             return self._done[name][1]
 
         def with_chain(name: str) -> dict[str, object]:
@@ -361,13 +367,19 @@ class _Run:
         """Record one backup's verification result, and print it unless the output is JSON."""
         self._documents.append(self._report(found))
 
-    def _report(self, found: Verification) -> dict[str, object]:
+    def _report(self, found: Verification, without_hmac: Sequence[str] = ()) -> dict[str, object]:
+        """Print a result, and return its JSON object. It rests on the `without_hmac` backups."""
+        from bkctl.repository.catalog.adoption import describe_unauthenticated
         from bkctl.ui.reports.verifications import print_verification, verification_document
 
         self._found.append(found)
         if not self._options.output.json:
-            print_verification(Page.of_stdout(), found)
-        return verification_document(found)
+            print_verification(page := Page.of_stdout(), found)
+            if without_hmac:
+                page.line(f"  {describe_unauthenticated(without_hmac)}")
+        return verification_document(found) | (
+            {"unauthenticated": without_hmac} if without_hmac else {}
+        )
 
     def finish(self, *, is_list: bool) -> None:
         """Record the outcome, print the JSON output, and exit with the code of the worst result."""

@@ -1,4 +1,7 @@
-"""State how far a later backup has checked what the running command read from a log."""
+"""State how far the data that the running command has read is checked.
+
+A log is checked by a later backup, and an encrypted backup by its HMAC.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from typing import TYPE_CHECKING
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import format_ts
+from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
@@ -24,21 +28,27 @@ def keep_cross_check(current: Callable[[], CrossCheck]) -> None:
 
 
 def cross_check_fields() -> dict[str, object]:
-    """Return the JSON field `log_check`, or no field if the command has read no log."""
+    """Return the JSON field `log_check` if the command has read a log, and the gate's fields."""
+    origin = current_gate().origin_fields()
     if (check := _current()) is None:
-        return {}
+        return origin
     after = None if check.backup else check.unchecked_after
-    return {"log_check": {"backup": check.backup or None, "unchecked_after_ts": after}}
+    return origin | {"log_check": {"backup": check.backup or None, "unchecked_after_ts": after}}
 
 
 def print_cross_check(page: Page, label: str = "  log     ") -> None:
-    """Print the fact as a line of a summary, if the command has read a log."""
+    """Print the facts, if there are any, as lines of a summary."""
+    indent = label[: len(label) - len(label.lstrip())]
+    for line in current_gate().origin_lines():
+        page.line(indent + line)
     if (check := _current()) is not None:
         page.line(label + _describe(check))
 
 
 def log_cross_check() -> None:
-    """Log the fact, for a command whose stdout has only data."""
+    """Log the facts, for a command whose stdout has only data."""
+    for line in current_gate().origin_lines():
+        log.info("origin", line)
     if (check := _current()) is not None:
         log.info("log_check", f"log: {_describe(check)}")
 

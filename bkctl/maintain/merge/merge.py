@@ -25,6 +25,7 @@ from bkctl.backup.publish.resume import (
     MERGED_SHA256,
     check_same_settings,
     cipher_settings,
+    reseal_claim,
     was_started_by_table,
 )
 from bkctl.backup.publish.throughput import PaceNotes
@@ -41,6 +42,7 @@ from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
+from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.catalog.summary import cache_summary
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
@@ -181,6 +183,7 @@ def merge(
                     backup_dir, meta, covered, request.cipher, wanted=wanted, notify=notify
                 )
                 report = structs.replace(report, notes=(*report.notes, *notes))
+            report = with_catalog_fields(backup_dir, meta, report)
             report = backup_dir.publish(meta, report, lock.check)
             with contextlib.suppress(StorageError):  # the backup is already published
                 backup_dir.remove_unnamed({file.name for file in meta.files})
@@ -233,6 +236,7 @@ def _claim_or_resume(
         backup_dir.claim(seal_claim(info, backup_dir.name, request.cipher))
         return []
     check_same_settings(backup_dir, settings)
+    reseal_claim(backup_dir, claim_info("merge", settings))
     return keep_finished(storage, backup_dir, chain.ranges, is_raw=chain.has_plain_keys)
 
 

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import DamagedBackupError, ReadError, StorageError, UsageError
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.latest import (
     AmbiguousChoiceError,
@@ -119,7 +120,9 @@ class Chains:
             return None
         ending = self._ending.get(facts.base_end_ts or facts.start_ts, [])
         bases = [base for base in ending if _is_base(base, backup)]
-        if facts.base:
+        if facts.trust is not Trust.UNAUTHENTICATED:
+            bases = [base for base in bases if _is_proven_base(base, facts)]
+        elif facts.base:
             named = [base for base in bases if _is_named(base, facts)]
             # Earlier releases matched by end timestamp alone, so their backups accept any base that
             # ends there.
@@ -140,7 +143,7 @@ class Chains:
         under another name may have missing files.
         """
         return (
-            base.is_complete,
+            base.is_complete and not base.is_unadopted,
             base.name not in self._orphans,
             base.name not in self._corrupt and base.name not in self._unreadable,
             not base.facts.is_lacking,
@@ -279,7 +282,10 @@ class Chains:
             named = self._by_name.get(first.base)
             if named is not None and named.is_complete:
                 wanted += " (the backup that now has this name is a different one)"
-            raise UsageError(
+            is_replaced = first.trust is Trust.AUTHENTICATED and (
+                named is not None and named.state is not BackupState.UNFINISHED
+            )
+            raise (DamagedBackupError if is_replaced else UsageError)(
                 f"{self._where}: backup {backup.name} needs the base backup {wanted}, which is "
                 "missing. Copy it back into the repository, or take a new full backup"
             )
@@ -550,6 +556,20 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
 def _is_fill_of(facts: BackupFacts, base: BackupFacts) -> bool:
     """Return whether `facts` describes the temporary backup that fills the lost keys of `base`."""
     return facts.start_ts == facts.end_ts and facts.base_sha256 == base.sha256 != b""
+
+
+def _is_proven_base(base: BackupSummary, facts: BackupFacts) -> bool:
+    """Return whether the backup with an HMAC that `facts` describes accepts `base`.
+
+    Names prove nothing, and neither does the claim of a backup without an HMAC to be a merge.
+    """
+    own = base.facts
+    if not base.is_complete:  # Its hash is unknown, and every read of it fails.
+        return facts.base in ("", base.name, *own.same_as)
+    if not facts.base_sha256:
+        return not base.is_unadopted and (not facts.base or _is_named(base, facts))
+    stands_in = own.trust is facts.trust and own.merged_sha256 == facts.base_sha256
+    return own.sha256 == facts.base_sha256 or stands_in
 
 
 def _is_named(base: BackupSummary, facts: BackupFacts) -> bool:

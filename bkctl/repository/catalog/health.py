@@ -198,11 +198,12 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         if best is not None and staleness and _is_on_schedule(best, running, request):
             staleness = ""
         # Another job may use another key, so only the chain of `latest` must fit this one.
-        key_refusal = "" if found else checks.key_refusal(chain, request.cipher)
+        has_key = request.cipher is not None
+        key_refusal = checks.key_refusal(chain, request.cipher) if has_key and not found else ""
         forgery, plaintext = checks.plaintext(chain, request.cipher)
         incompleteness = _incompleteness(backups, newest, request.now)
         reasons = {
-            Condition.WRONG_KEY: (key_refusal or forgery) if request.cipher else "",
+            Condition.WRONG_KEY: key_refusal or forgery,
             Condition.INCOMPLETE: incompleteness,
             Condition.INCONSISTENT: any(each.is_current for each in problems),
             Condition.AMBIGUOUS: not found and ambiguity,

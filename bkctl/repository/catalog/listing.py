@@ -17,9 +17,10 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import OutageError, ReadError, StorageError, UsageError
+from bkctl.errors import DamagedBackupError, OutageError, ReadError, StorageError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import (
     CACHE_FOLDER,
     CHECKS_FOLDER,
@@ -30,6 +31,7 @@ from bkctl.repository.backupmeta.names import (
     REPOSITORY_LOCK_NAME,
     is_backup_name,
 )
+from bkctl.repository.catalog.adoption import NOT_ADOPTED, NotAdopted, adopted_by
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta
@@ -169,14 +171,25 @@ class Catalog(Struct, frozen=True):
         The backup is chosen by `name`, or else by `Chains.select`.
 
         The result is in restore order, and may include corrupt backups. Raise UsageError if a
-        needed backup is missing.
+        needed backup is missing, and DamagedBackupError if backups have swapped names.
         """
         if at is None and name and name != LATEST:
             backup = self.chains.find(name)
+            self.check_name(name, backup.facts.published_as)
         else:
             backup = self.chains.select(at, store_id=store_id, tables=tables)
         check_has_snapshot(self.url, backup)
         return self.chains.chain_of(backup)
+
+    def check_name(self, name: str, published_as: str) -> None:
+        """Raise DamagedBackupError if a renamed backup has taken the name of another one."""
+        for other in self.backups if published_as not in ("", name) else ():
+            if other.facts.published_as == name:
+                raise DamagedBackupError(
+                    f"{self.url}: backup {name} was published as {published_as}, and the backup "
+                    f"that was published as {name} is now named {other.name}. Find out who has "
+                    "swapped them, and rename them back"
+                )
 
     def choice_warnings(
         self,
@@ -287,13 +300,20 @@ class Catalog(Struct, frozen=True):
         """
         if name not in (None, LATEST):
             return ()
+        chosen = chain[-1]
         return tuple(
-            backup.name
+            NotAdopted(backup.name) if backup.is_unadopted else backup.name
             for backup in self.backups
             if backup.has_corrupt_metadata
             and backup not in chain
-            and _may_be_newer(backup, chain[-1], at, store_id)
+            and (backup.is_forged or _may_be_newer(backup, chosen, at, store_id))
+            and not (backup.is_unadopted and _has_less(backup, chosen))
         )
+
+
+def _has_less(backup: BackupSummary, chosen: BackupSummary) -> bool:
+    """Return whether `latest` would prefer `chosen` in any case, for having all data."""
+    return chosen.facts.scope.is_unlimited and not backup.facts.scope.is_unlimited
 
 
 def finding_by(later: BackupSummary) -> OpenFinding:
@@ -315,6 +335,8 @@ def _may_be_newer(
 
 def skipped_warning(name: str) -> str:
     """Return the warning about a corrupt backup that may be newer than the chosen one."""
+    if isinstance(name, NotAdopted):
+        return f"backup {name} may be newer, but was skipped: {NOT_ADOPTED}"
     return f"backup {name} is corrupt and was skipped; run bkctl list for details"
 
 
@@ -367,6 +389,7 @@ def read_catalog(
     )
     if to_show and backups and all(summaries.failures.get(backup.name) for backup in backups):
         raise summaries.failures[backups[0].name]
+    backups = list(_with_adoption(_with_known_scopes(backups)))
     skipped = summaries.failures.keys()
     try:
         findings = CheckRecords(storage).all_findings(skipped) if CHECKS_FOLDER in names else {}
@@ -383,6 +406,36 @@ def read_catalog(
         for each in _with_findings(backups, findings)
     )
     return _with_inherited(replace(Catalog.of(storage.url, marked), clones=clones))
+
+
+def _with_adoption(backups: Sequence[BackupSummary]) -> Iterator[BackupSummary]:
+    """Mark the backups without an HMAC that no authenticated backup has adopted."""
+    adopted = adopted_by(backups)
+    for each in backups:
+        if adopted is None or not each.facts.adoption_id or each.facts.adoption_id in adopted:
+            yield each
+        else:
+            yield replace(each, is_unadopted=True, remark=NOT_ADOPTED)
+
+
+def _with_known_scopes(backups: Sequence[BackupSummary]) -> list[BackupSummary]:
+    """Give backups with a hidden scope that of the earlier format's backups of their series."""
+    known = {e.facts.short_hash: e.facts for e in backups if e.facts.trust is Trust.UNAUTHENTICATED}
+    peers = {
+        each.facts.series: known[peer]
+        for each in backups
+        if each.facts.is_scope_hidden
+        for peer in each.facts.series_peers
+        if peer in known
+    }
+
+    def with_scope(backup: BackupSummary) -> BackupSummary:
+        if not backup.facts.is_scope_hidden or (peer := peers.get(backup.facts.series)) is None:
+            return backup
+        facts = replace(backup.facts, window=peer.window, filter_rules=peer.filter_rules)
+        return replace(backup, facts=replace(facts, is_scope_hidden=False))
+
+    return list(map(with_scope, backups))
 
 
 def _with_inherited(catalog: Catalog) -> Catalog:
@@ -515,6 +568,12 @@ def open_backup(storage: Storage, name: str) -> BackupDir:
     if name == root_name(storage) and storage.stat(META_NAME) is not None:
         return RootBackupDir(storage, name)
     return BackupDir(storage, name)
+
+
+def open_summarized(storage: Storage, backup: BackupSummary) -> BackupDir:
+    """Return a backup's directory as its summary saw it: without the key, if that does not fit."""
+    backup_dir = open_backup(storage, backup.name)
+    return backup_dir.without_key() if backup.facts.trust is Trust.PUBLIC else backup_dir
 
 
 def root_name(storage: Storage) -> str:

@@ -16,6 +16,8 @@ from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.authenticated_meta import Trust
+from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import (
@@ -100,8 +102,18 @@ class LoadedChain:
         keys, is_raw = keys & self.coverage.complete_keys, self.backups[-1].meta.is_raw_kv
         return tuple(each for each in self.keyspaces if keys.within(each.key_range(is_raw=is_raw)))
 
+    def require_key(self) -> None:
+        """Raise UsageError if only the public files of a backup of the chain were read."""
+        for each in self.backups:
+            if each.stored.trust is Trust.PUBLIC:
+                raise EncryptedMetaError(
+                    f"{each.backup_dir.where} is encrypted; specify its key with --crypter.method "
+                    "and --crypter.key or --crypter.key-file"
+                )
+
     def check_key(self, cipher: Cipher | None) -> None:
         """Raise UsageError if the encryption key is missing or wrong for a backup of the chain."""
+        self.require_key()
         for each in self.backups:
             check_key(each.backup_dir.where, each.backup_dir.open_file, each.meta.files, cipher)
 
@@ -167,9 +179,16 @@ def load_chain(
     `replicas`, only those stay that may lack writes.
     """
     names = [each if isinstance(each, str) else each.name for each in backups]
+    hashes = {each.name: each.facts.sha256 for each in backups if not isinstance(each, str)}
 
     def load_one(name: str) -> LoadedBackup | None:
         backup = load(open_backup(storage, name))
+        # The summaries have linked the chain, so they must be of these very backups.
+        is_bound = backup is not None and storage.meta_cipher is not None and hashes.get(name)
+        if backup is not None and is_bound and hashes[name] != backup.stored.sha256:
+            raise CorruptionError(
+                f"{backup.backup_dir.where}: {META_NAME} was replaced after the backup was listed"
+            )
         if backup is None or (report := backup.report) is None:
             return backup
         contents = report.contents if with_contents and name == names[-1] else ()

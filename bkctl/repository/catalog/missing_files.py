@@ -14,7 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.catalog.listing import open_backup
+from bkctl.repository.catalog.listing import open_backup, open_summarized
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, ObjectInfo, Storage, read_many
 
@@ -63,7 +63,7 @@ def _describe_missing_files(storage: Storage, backup: BackupSummary) -> str:
     Only the number and the total size of the files are compared with the metadata.
     """
     facts = backup.facts
-    backup_dir = open_backup(storage, backup.name)
+    backup_dir = open_summarized(storage, backup)
     files = partial(storage.list, backup_dir.object_name(""))
     sizes = array("Q", (info.size for info in files() if info.name.endswith(_SUFFIX)))
     if len(sizes) > facts.files or sum(sizes) > facts.size:

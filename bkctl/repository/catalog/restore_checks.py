@@ -22,6 +22,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.keys import ALL_KEYS
+from bkctl.repository.backupmeta.authenticated_meta import Trust
+from bkctl.repository.catalog.adoption import NOT_ADOPTED
 from bkctl.repository.catalog.chain_coverage import ChainHole, ChainSoFar
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -88,7 +91,13 @@ class RestoreChecks:
         return self._note(found)
 
     def coverage(self, chain: Sequence[BackupSummary]) -> ChainSoFar:
-        """Return the keys that a chain restores; raise CorruptionError if metadata is corrupt."""
+        """Return the keys that a chain restores; raise CorruptionError if metadata is corrupt.
+
+        Without the key of an encrypted chain, the result says only whether it has holes.
+        """
+        if any(each.facts.trust is Trust.PUBLIC for each in chain):
+            hole = ChainHole(ALL_KEYS, chain[-1].name, "its chain", "some keys")
+            return ChainSoFar(all_holes=(hole,) if chain[-1].facts.has_holes else ())
         so_far, names = ChainSoFar(), tuple[str, ...]()
         for backup in chain:
             names += (backup.name,)
@@ -102,7 +111,11 @@ class RestoreChecks:
         """Return why `cipher` does not decrypt a chain, or ""."""
         readable = ("", cipher.check_value if cipher else "")
         # The recorded fingerprint saves the download. It has no checksum, so the files decide.
-        doubtful = (e for e in chain if e.claim is None or e.facts.key_check not in readable)
+        doubtful = (
+            e
+            for e in chain
+            if e.claim is None or e.facts.key_check not in readable or e.facts.trust is Trust.PUBLIC
+        )
         try:
             for backup in doubtful:
                 with suppress(CorruptionError):  # A verification reports it.
@@ -118,6 +131,8 @@ class RestoreChecks:
 
         A backup that records a key's fingerprint counts as encrypted, unless it is the `suspect`.
         """
+        if unadopted := next((each for each in chain if each.is_unadopted), None):
+            return f"backup {unadopted.name} is refused: {NOT_ADOPTED}", ""
         plain = [e for e in chain if e.name == suspect or (e.facts.files and not e.facts.key_check)]
         if cipher is None or not plain:
             return "", ""

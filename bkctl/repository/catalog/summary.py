@@ -8,7 +8,8 @@ The summary comes from three objects, each of which may be missing:
     backup.lock    records who started the run, when, and with which settings; without it, the
                    requested key range is taken from the report
 
-Pins and tags come from `tags.json`. Large metadata is summarized once, in the repository's cache.
+With the key, an encrypted backup is summarized from its authenticated files, and otherwise from its
+public ones. Pins and tags come from `tags.json`. Large metadata is summarized once, in the cache.
 """
 
 from __future__ import annotations
@@ -31,15 +32,17 @@ from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import CorruptionError, ReadError, StorageError, UsageError
-from bkctl.keys import KeySet
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, read_marks
 from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
+from bkctl.repository.backup_dir.report_file import SEALED_FIELD
 from bkctl.repository.backup_dir.report_unknown import Unknown
 from bkctl.repository.backup_dir.table_scope import TableScope
+from bkctl.repository.backupmeta.authenticated_meta import ForgedError, Trust
 from bkctl.repository.backupmeta.br_compat import detect_layout, is_own, least_br
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
 from bkctl.repository.backupmeta.meta import PARTIAL_RESULT
@@ -51,10 +54,11 @@ from bkctl.repository.backupmeta.names import (
     REPORT_NAME,
 )
 from bkctl.repository.catalog import cache
+from bkctl.repository.catalog.adoption import NOT_ADOPTED, adoption_id
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
 from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.catalog.meta_totals import MetaTotals
-from bkctl.repository.catalog.scope import BackupScope
+from bkctl.repository.catalog.scope import HIDDEN, BackupScope
 from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import DeniedError, MissingTargetError, ObjectInfo, Storage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
@@ -160,7 +164,12 @@ class BackupFacts(Struct, frozen=True):
     - `br_tables`: the databases and tables of a backup taken by br.
     - `sequences`: the stores' RocksDB sequence numbers at the time of the backup.
     - `stopped`, `unknown`, `is_salvaged`, `later_commits`: as in the report.
-    - `confirmed` and the fields after it: the result of the comparison with TiKV.
+    - `confirmed` to `sample_failure`: the result of the comparison with TiKV.
+    - `trust`: whether these facts are authenticated, or only from the backup's public files.
+    - `adoption_id`: for a backup without an HMAC that was read with a key, the ID that adopts it.
+    - `published_as`: the name under which an authenticated backup was published.
+    - `is_scope_hidden`: only the key shows `window` and `filter_rules`; `series` stands for them.
+    - `adopted` and the fields after it: as in the report.
     """
 
     mode: str = ""
@@ -199,11 +208,25 @@ class BackupFacts(Struct, frozen=True):
     ends_chain: bool = False
     doubts_bases: bool = False
     sample_failure: str = ""
+    trust: Trust = Trust.UNAUTHENTICATED
+    adoption_id: str = ""
+    published_as: str = ""
+    is_scope_hidden: bool = False
+    adopted: tuple[str, ...] = ()
+    series: str = ""
+    series_peers: tuple[str, ...] = ()
+    has_unauthenticated_source: bool = False
+    has_holes: bool = False
 
     @property
     def tables(self) -> str:
         """The table filter as one string, which is empty without a filter."""
-        return join_rules(self.filter_rules)
+        return HIDDEN + self.series if self.is_scope_hidden else join_rules(self.filter_rules)
+
+    @property
+    def short_hash(self) -> str:
+        """The start of backupmeta's hash, as `series_peers` has it."""
+        return self.sha256[:8].hex()
 
     @property
     def scope(self) -> BackupScope:
@@ -214,7 +237,7 @@ class BackupFacts(Struct, frozen=True):
     def lists_folder(self) -> str:
         """The cache directory with the key lists of this backup's series."""
         ids = self.cluster_id or 0, self.store_id or 0
-        return cache.lists_folder(*ids, self.window, self.tables, self.key_check)
+        return cache.lists_folder(*ids, self.window, self.tables, self.key_check, self.series)
 
     @property
     def has_plain_pairs(self) -> bool:
@@ -263,6 +286,8 @@ class BackupSummary(Struct, frozen=True):
       `least_br` and `api_version` are unknown.
     - `report_damage`: how the report of a complete backup is corrupt, or "".
     - `is_clone`: whether it is of a clone of the cluster that owns the repository.
+    - `is_forged`: whether the key shows that its metadata is not what bkctl has published.
+    - `is_unadopted`: whether the key rejects it for having no HMAC; see the module `adoption`.
     """
 
     name: str
@@ -281,6 +306,8 @@ class BackupSummary(Struct, frozen=True):
     is_brief: bool = False
     report_damage: str = ""
     is_clone: bool = False
+    is_forged: bool = False
+    is_unadopted: bool = False
 
     @property
     def sites(self) -> tuple[StoreSite, ...]:
@@ -297,13 +324,15 @@ class BackupSummary(Struct, frozen=True):
         """The known corruption of this backup's own files, or ""."""
         if self.state is BackupState.DAMAGED:
             return self.remark or "it cannot be read"
+        if self.is_unadopted:
+            return NOT_ADOPTED
         recorded = (each.message for each in self.findings if each.kind is FindingKind.FILES)
         return next(recorded, self.report_damage)
 
     @property
     def has_corrupt_metadata(self) -> bool:
         """Whether backupmeta or the report is corrupt, so that `latest` prefers other backups."""
-        return self.state is BackupState.DAMAGED or bool(self.report_damage)
+        return self.state is BackupState.DAMAGED or bool(self.report_damage) or self.is_unadopted
 
     @property
     def difference(self) -> str:
@@ -329,8 +358,8 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether the backup is complete and no keys are missing due to store corruption."""
-        return self.is_complete and not self.facts.is_partial
+        """Whether the backup is complete, is not partial, and is not rejected by the key."""
+        return self.is_complete and not (self.facts.is_partial or self.is_unadopted)
 
     @property
     def as_of(self) -> int:
@@ -413,14 +442,16 @@ def summarize(
     Corruption is reported in the summary. Raise StorageError if the storage fails.
     """
     meta_info = storage.stat(backup_dir.object_name(META_NAME))
-    read_claim, key = lru_cache(backup_dir.read_claim), b""
+    read_claim, key, claimed = lru_cache(backup_dir.read_claim), b"", b""
     with contextlib.suppress(CorruptionError):  # `_read_summary` reports it.
         if meta_info is not None and settings_in(claimed := read_claim() or b""):
             key = cache.fingerprint_of(backup_dir, meta_info, claimed)
-    name = cache.entry_name(backup_dir.name, "summary")
+    # Commands with and without the key keep their own entries, which earlier releases do not read.
+    keyless = "public" if f'"{SEALED_FIELD}"'.encode() in claimed else "summary"
+    name = cache.entry_name(backup_dir.name, "sealed" if storage.meta_cipher else keyless)
     summary = cache.read_entry(storage, name, key, BackupSummary) if trusts_cache else None
     if summary is None or (summary.name, summary.fingerprint) != (backup_dir.name, key):
-        brief = _read_brief(backup_dir, read_claim()) if may_be_brief and key else None
+        brief = _read_brief(backup_dir, read_claim) if may_be_brief and key else None
         summary = brief or _read_summary(backup_dir, meta_info, read_claim)
         # The tables of a backup that br took may be encrypted.
         if summary.is_complete and summary.facts.br_tables is None and not summary.damage:
@@ -429,10 +460,19 @@ def summarize(
             cache.write_entry(storage, name, summary.fingerprint, summary)
     if summary.state in (BackupState.UNFINISHED, BackupState.LOG):
         return summary
+    if (facts := summary.facts).adopted or facts.series_peers:
+        lists = {"adopted": _shared(facts.adopted), "series_peers": _shared(facts.series_peers)}
+        summary = replace(summary, facts=replace(facts, **lists))
     try:
         return replace(summary, marks=read_marks(storage, backup_dir))
     except CorruptionError as e:
         return replace(summary, marks=UNREADABLE, remark=summary.remark or str(e))
+
+
+@lru_cache(maxsize=16)
+def _shared(entries: tuple[str, ...]) -> tuple[str, ...]:
+    """Return one copy of a list that many backups inherit."""
+    return entries
 
 
 def cache_summary(backup_dir: BackupDir) -> BackupSummary | None:
@@ -442,12 +482,30 @@ def cache_summary(backup_dir: BackupDir) -> BackupSummary | None:
     return None
 
 
-def _read_brief(backup_dir: BackupDir, claimed: bytes | None) -> BackupSummary | None:
-    """Summarize a large, ordinary backup from the head of its report, or else return None."""
-    info, claim = backup_dir.storage.stat(backup_dir.object_name(REPORT_NAME)), parse_claim(claimed)
+def _read_head(
+    backup_dir: BackupDir, read_claim: Callable[[], bytes | None]
+) -> tuple[Report | None, Claim | None]:
+    """Return the head of a large backup's report and its claim; with a key, only sealed ones."""
+    if backup_dir.storage.meta_cipher is not None:
+        listing = backup_dir.read_listing()
+        # The report of another backup can have been put here.
+        if listing is None or listing.report.name != backup_dir.name:
+            return None, None
+        return listing.report, parse_claim(listing.claim)
+    info = backup_dir.storage.stat(backup_dir.object_name(REPORT_NAME))
+    claim = parse_claim(read_claim())
     if info is None or info.size < _LARGE_REPORT or claim is None or claim.window is None:
+        return None, None
+    return backup_dir.read_report_head(info.size), claim
+
+
+def _read_brief(
+    backup_dir: BackupDir, read_claim: Callable[[], bytes | None]
+) -> BackupSummary | None:
+    """Summarize a large, ordinary backup from the head of its report, or else return None."""
+    report, claim = _read_head(backup_dir, read_claim)
+    if claim is None or claim.window is None or (report and report.is_public):
         return None
-    report = backup_dir.read_report_head(info.size)
     if not (report and report.complete_through and report.started_at and report.backupmeta_sha256):
         return None
     if (report.status, report.mode) != ("ok", "txn") or not (
@@ -459,6 +517,8 @@ def _read_brief(backup_dir: BackupDir, claimed: bytes | None) -> BackupSummary |
         sha256=report.backupmeta_sha256,
         through=report.complete_through,
     )
+    if backup_dir.storage.meta_cipher is not None:
+        facts = _with_trust(facts, report, Trust.AUTHENTICATED)
     created = report.started_at + report.seconds
     return BackupSummary(
         backup_dir.name, BackupState.COMPLETE, "", claim, facts, created, is_brief=True
@@ -466,57 +526,130 @@ def _read_brief(backup_dir: BackupDir, claimed: bytes | None) -> BackupSummary |
 
 
 def _read_summary(
-    backup_dir: BackupDir, meta_info: ObjectInfo | None, read_claim: Callable[[], bytes | None]
+    backup_dir: BackupDir,
+    meta_info: ObjectInfo | None,
+    read_claim: Callable[[], bytes | None],
+    *,
+    tries_key: bool = True,
 ) -> BackupSummary:
     """Read a backup's metadata, and return its summary without its pin and tags."""
-    storage = backup_dir.storage
-    state, remark = BackupState.UNFINISHED, ""
+    storage, has_key = backup_dir.storage, backup_dir.storage.meta_cipher is not None
+    state, remark, is_forged = BackupState.UNFINISHED, "", False
     meta: MetaTotals | None = None
+    trust = Trust.UNAUTHENTICATED
     if meta_info is not None:
         try:
-            meta, state = _read_figures(backup_dir, meta_info.size), BackupState.COMPLETE
+            found = _read_figures(backup_dir, meta_info.size)
+            trust = backup_dir.trust() if has_key else trust
+            meta, state = found, BackupState.COMPLETE
         except CorruptionError as e:
-            state, remark = BackupState.DAMAGED, str(e)
+            state, remark, is_forged = BackupState.DAMAGED, str(e), isinstance(e, ForgedError)
         except EncryptedMetaError:
-            state = BackupState.ENCRYPTED
-            remark = key_problem(has_key=storage.meta_cipher is not None)
+            if tries_key and backup_dir.is_marked():  # With another key, it is listed as without.
+                public = backup_dir.without_key()
+                return _read_summary(public, meta_info, read_claim, tries_key=False)
+            state, remark = BackupState.ENCRYPTED, key_problem(has_key=has_key)
         except UsageError:
             meta_info = None  # it was deleted just now
     if meta is not None and meta_info is not None and meta.is_log:
         return _summarize_log(storage, backup_dir, meta, meta_info.modified)
-    claimed: bytes | None = None
-    claim: Claim | None = None
-    report: Report | None = None
-    report_damage = ""
-    try:
-        claim = parse_claim(claimed := read_claim())
-    except CorruptionError as e:
-        remark = remark or str(e)
-    try:
-        report = backup_dir.read_report(figures_only=bool(claim and claim.mode))
-    except CorruptionError as e:
-        remark = remark or str(e)
-        # Beside a backup of br, a file of this name is somebody else's.
-        if meta and is_own(meta.head.br_version):
-            report_damage = str(e).removeprefix(f"{backup_dir.where}: ")
-    if meta and report and report.backupmeta_sha256 not in (b"", meta.sha256):
+    is_authenticated = trust is Trust.AUTHENTICATED
+    run = _read_run(backup_dir, backup_dir.published_claim if is_authenticated else read_claim)
+    claim, report, remark = run.claim, run.report, remark or run.remark
+    # Beside a backup of br, a file of the report's name is somebody else's.
+    report_damage = run.report_damage if meta and is_own(meta.head.br_version) else ""
+    if is_authenticated and report is None:
+        meta, state, is_forged = None, BackupState.DAMAGED, True
+    elif meta and report and report.backupmeta_sha256 not in (b"", meta.sha256):
         # A flipped bit in the end timestamp could change which backup is the newest.
         meta, state = None, BackupState.DAMAGED
         remark = f"{backup_dir.where}: {META_NAME}: the file's SHA-256 does not match {REPORT_NAME}"
+    if state is BackupState.DAMAGED and has_key and report and report.is_public:
+        is_forged = True  # Its IV may have lost the mark, and nothing proves its public times.
     modified = meta_info.modified if meta_info is not None else 0.0
     created = report.started_at + report.seconds if report and report.started_at else modified
-    facts = _facts_from_meta(meta, report, claim) if meta else _facts_from_run(report, claim)
+    facts = _own_facts(backup_dir, meta, run, trust) if meta else _facts_from_run(report, claim)
     if state is BackupState.UNFINISHED:
         remark = _why_unfinished(backup_dir, claim, report, remark)
     elif state is BackupState.COMPLETE:
         remark = remark or _completeness_remark(facts, report)
     running = None
-    if state is BackupState.UNFINISHED and claimed is not None and claim is not None:
+    if state is BackupState.UNFINISHED and run.claimed is not None and claim is not None:
         facts = _with_stored_files(facts, backup_dir)
         if not (claim.is_parted or claim.is_deleted):
-            running = is_running(storage, claimed, claim.cluster_id, claim.store_id)
+            running = is_running(storage, run.claimed, claim.cluster_id, claim.store_id)
     summary = BackupSummary(backup_dir.name, state, remark, claim, facts, created)
-    return replace(summary, is_running=running, report_damage=report_damage)
+    return replace(summary, is_running=running, report_damage=report_damage, is_forged=is_forged)
+
+
+class _Run(Struct):
+    """What backup.lock and the report say, and how they are corrupt."""
+
+    claimed: bytes | None = None
+    claim: Claim | None = None
+    report: Report | None = None
+    remark: str = ""
+    report_damage: str = ""
+
+
+def _read_run(backup_dir: BackupDir, read_claim: Callable[[], bytes | None]) -> _Run:
+    run = _Run()
+    try:
+        run.claimed = read_claim()
+        run.claim = parse_claim(run.claimed)
+    except CorruptionError as e:
+        run.remark = str(e)
+    try:
+        run.report = backup_dir.read_report(figures_only=bool(run.claim and run.claim.mode))
+    except CorruptionError as e:
+        run.remark = run.remark or str(e)
+        run.report_damage = str(e).removeprefix(f"{backup_dir.where}: ")
+    return run
+
+
+def _own_facts(backup_dir: BackupDir, meta: MetaTotals, run: _Run, trust: Trust) -> BackupFacts:
+    """Return the facts of a complete backup. `trust` is what the key has shown, if there is one."""
+    facts, cipher = _facts_from_meta(meta, run.report, run.claim), backup_dir.storage.meta_cipher
+    if cipher is None:
+        # The report saves a request for each backup.
+        is_public = is_own(meta.head.br_version) and (
+            run.report.is_public if run.report else backup_dir.is_marked()
+        )
+        trust = Trust.PUBLIC if is_public else trust
+    elif trust is Trust.UNAUTHENTICATED:
+        facts = replace(facts, adoption_id=adoption_id(backup_dir, meta.sha256))
+    elif trust is Trust.AUTHENTICATED:
+        facts = replace(facts, key_check=cipher.check_value)
+    return _with_trust(facts, run.report, trust)
+
+
+def _with_trust(facts: BackupFacts, report: Report | None, trust: Trust) -> BackupFacts:
+    """Add the facts that only a backup with an HMAC has. Others could only pretend to have them."""
+    if trust is Trust.UNAUTHENTICATED or report is None:
+        return replace(facts, trust=trust)
+    facts = replace(
+        facts,
+        trust=trust,
+        series=report.series,
+        series_peers=report.series_peers,
+        has_holes=report.has_holes,
+    )
+    if trust is Trust.PUBLIC:
+        window = None if report.series else ALL_KEYS.span
+        return replace(facts, window=window, filter_rules=(), is_scope_hidden=bool(report.series))
+    return replace(
+        facts,
+        published_as=report.name,
+        adopted=report.adopted,
+        has_unauthenticated_source=report.has_unauthenticated_source,
+    )
+
+
+def scope_of_run(report: Report, claim: Claim | None) -> BackupScope:
+    """Return the scope that the summary of a backup will have once it is published."""
+    claim = claim or Claim()
+    rules = _normalized(report.filter) or claim.filter_rules
+    return BackupScope(claim.window or _requested_range(report), join_rules(rules))
 
 
 def _summarize_log(

@@ -29,6 +29,7 @@ from bkctl.repository.backup_dir.misplaced_files import (
     describe_misplaced,
     find_misplaced_files,
 )
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
@@ -115,6 +116,7 @@ class ChainReader:
         warnings: tuple[str, ...] = (),
         catalog: Catalog | None = None,
     ) -> None:
+        chain.require_key()
         layers = chain.backups
         self.chain, self._layers, self.cipher = chain, layers, cipher
         self.passed_over, self.warnings, self.catalog = passed_over, warnings, catalog
@@ -438,6 +440,8 @@ def _load_standalone(storage: Storage, name: str | None) -> LoadedBackup | None:
         return None
     if (report := layer.report) and (report.is_salvaged or report.later_commits):
         return None
+    if layer.stored.trust is Trust.AUTHENTICATED and report and report.name != layer.name:
+        return None  # It may have swapped names with another backup.
     # A partial backup is used only if it is named.
     is_named = name not in (None, LATEST) or isinstance(backup_dir, RootBackupDir)
     return layer if is_named or not layer.meta.is_partial else None

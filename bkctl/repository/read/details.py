@@ -9,6 +9,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.file_stats import (
     FamilyTotals,
@@ -16,7 +17,7 @@ from bkctl.repository.catalog.file_stats import (
     total_by_family,
     total_by_region,
 )
-from bkctl.repository.catalog.listing import open_backup, read_catalog
+from bkctl.repository.catalog.listing import open_summarized, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.sst.read.reader import SstReader
@@ -69,7 +70,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
     """
     catalog = read_catalog(storage, trusts_cache=True)
     summary = catalog.chains.look_up(name, store_id=store_id)
-    backup_dir = open_backup(storage, summary.name)
+    backup_dir = open_summarized(storage, summary)
     chain: tuple[BackupSummary, ...] = ()
     if summary.state is not BackupState.UNFINISHED and not catalog.chains.is_orphan(summary):
         chain = tuple(catalog.chains.ancestry(summary))[::-1]
@@ -97,7 +98,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
         largest=tuple(sorted(files, key=lambda file: (-file.size, file.name))[:_LARGEST]),
         table_format=table_format,
         format_remark=remark,
-        tables=named_tables(backup_dir, meta),
+        tables=None if summary.facts.trust is Trust.PUBLIC else named_tables(backup_dir, meta),
         warnings=catalog.wrong_data_warnings(summary)
         + catalog.choice_warnings(summary, name, store_id=store_id),
     )

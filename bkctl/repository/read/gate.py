@@ -1,6 +1,7 @@
 """Decide from what bkctl has recorded whether a command may use a backup chain's data.
 
     known about the keys that are read                  result
+    no HMAC, and not adopted (only with a key)          refused with 5, or 8 if that is overruled
     a check has found wrong data                        refused with 5, or 8 if that is overruled
     the data may be wrong, or is not the newest         8
     writes may be missing                               8
@@ -17,10 +18,18 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import WrongBackupError
+from bkctl.codec.tso import format_ts
+from bkctl.errors import DamagedBackupError, WrongBackupError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.backup_dir.report import LATER_COMMITS, LATER_WRITES
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
+from bkctl.repository.catalog.adoption import (
+    NOT_ADOPTED,
+    adopted_by,
+    adoption_id,
+    describe_unauthenticated,
+)
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.catalog.latest import MayBeNewer, series_key
@@ -60,6 +69,51 @@ class ReadGate:
         self.overrules, self._warn, self._only_shows = overrules or Overrules(), warn, only_shows
         self.doubts: list[str] = []
         self.minority: set[int] = set()
+        self._authenticated: set[tuple[str, bytes]] = set()
+        self._unauthenticated: dict[str, None] = {}
+        self._renamed: dict[str, tuple[str, int]] = {}
+
+    def authenticate(
+        self, spec: StorageSpec, chain: LoadedChain, catalog: Catalog | None = None
+    ) -> None:
+        """Raise DamagedBackupError if the key rejects a chain; record what the summary must say.
+
+        `admit` includes this. A run that shows data before it knows their keys calls it first.
+        """
+        chain.require_key()
+        stored = _stored(chain)
+        new = [
+            e for e in stored if (e.backup_dir.where, e.stored.sha256) not in self._authenticated
+        ]
+        if not new or stored[0].backup_dir.storage.meta_cipher is None:
+            return
+        without_hmac = [each for each in new if each.stored.trust is not Trust.AUTHENTICATED]
+        last, report = stored[-1], stored[-1].report
+        renamed = (
+            report if last not in without_hmac and report and report.name != last.name else None
+        )
+        is_own_url = not last.backup_dir.object_name("")
+        if without_hmac or (renamed and is_own_url):
+            catalog = _catalog_of(spec, stored[0], catalog, is_needed=True)
+            self._check_adopted(without_hmac, catalog)
+            if renamed and is_own_url:  # Otherwise the catalog has checked a name that was given.
+                catalog.check_name(last.name, renamed.name)
+        if renamed and last.stored.trust is Trust.AUTHENTICATED:
+            self._renamed[last.name] = renamed.name, last.meta.end_version
+        for each in new:
+            if each in without_hmac or (each.report and each.report.has_unauthenticated_source):
+                self._unauthenticated[each.name] = None
+            self._authenticated.add((each.backup_dir.where, each.stored.sha256))
+
+    def _check_adopted(self, backups: Iterable[LoadedBackup], catalog: Catalog) -> None:
+        if (adopted := adopted_by(catalog.backups)) is None:
+            return
+        for each in backups:
+            if adoption_id(each.backup_dir, each.stored.sha256) not in adopted:
+                refusal = DamagedBackupError(f"backup {each.name} is refused: {NOT_ADOPTED}")
+                if self._only_shows and Overrule.FINDINGS not in self.overrules:
+                    raise refusal
+                self.overrules.refuse(Overrule.FINDINGS, refusal, "Find out who has")
 
     def admit(
         self,
@@ -72,8 +126,9 @@ class ReadGate:
 
         `catalog` is that of `spec`, if it has been read.
         """
-        stored = [e for e in chain.backups if not e.backup_dir.storage.is_overlay(e.name)]
-        catalog = _catalog_with_findings(spec, stored[0], catalog)
+        self.authenticate(spec, chain, catalog)
+        stored = _stored(chain)
+        catalog = _catalog_of(spec, stored[0], catalog)
         for flaw in _flaws(chain, stored, catalog):
             if flaw.keys & keys:
                 advice = _advice(chain.summary(stored[-1]), catalog)
@@ -137,6 +192,26 @@ class ReadGate:
         own = {"doubts": self.doubts, "minority": sorted(self.minority)}
         return self.overrules.fields() | {name: each for name, each in own.items() if each}
 
+    def origin_fields(self) -> dict[str, object]:
+        """Return the non-empty JSON fields `unauthenticated` and `renamed`."""
+        renamed = [
+            {"name": name, "published_as": original, "end_ts": end_ts}
+            for name, (original, end_ts) in self._renamed.items()
+        ]
+        own = {"unauthenticated": list(self._unauthenticated), "renamed": renamed}
+        return {name: each for name, each in own.items() if each}
+
+    def origin_lines(self) -> Iterator[str]:
+        """Yield the lines of a summary that say the same as `origin_fields`."""
+        if self._unauthenticated:
+            yield describe_unauthenticated(self._unauthenticated)
+        for name, (original, end_ts) in self._renamed.items():
+            yield f"backup {name} was published as {original}, and ends at {format_ts(end_ts)}"
+
+
+def _stored(chain: LoadedChain) -> list[LoadedBackup]:
+    return [each for each in chain.backups if not each.backup_dir.storage.is_overlay(each.name)]
+
 
 def minority_regions(chain: LoadedChain, keys: KeySet) -> Iterator[tuple[str, set[int]]]:
     """Yield each backup whose Regions without a quorum still affect `keys`, with their IDs."""
@@ -153,17 +228,23 @@ def minority_regions(chain: LoadedChain, keys: KeySet) -> Iterator[tuple[str, se
             yield backup.name, (ids - (others - meeting)) or ids
 
 
-def _catalog_with_findings(
-    spec: StorageSpec, first: LoadedBackup, catalog: Catalog | None
+def _catalog_of(
+    spec: StorageSpec, first: LoadedBackup, catalog: Catalog | None, *, is_needed: bool = False
 ) -> Catalog:
-    """Return the catalog of a chain's repository, which is the parent of a backup's own URL."""
+    """Return the catalog of a chain's repository, which is the parent of a backup's own URL.
+
+    That parent is read only if it has findings, or if it `is_needed` for its other backups.
+    """
     if not first.backup_dir.object_name("") and (split := split_url(spec))[1]:
         with open_storage(replace(split[0], overlay="")) as parent:
             try:
-                has_checks = next(parent.list(CHECKS_FOLDER), None) is not None
+                if is_needed:
+                    is_needed = len(parent.list_folders()) > 1
+                else:
+                    is_needed = next(parent.list(CHECKS_FOLDER), None) is not None
             except (DeniedError, NotFoundError):  # Access is often limited to the backup itself.
-                has_checks = False
-            if has_checks:
+                is_needed = False
+            if is_needed:
                 return read_catalog(parent, trusts_cache=True, may_be_brief=True)
     if not first.backup_dir.object_name(""):  # Nothing is recorded at the URL of a backup.
         return catalog or Catalog.of(first.backup_dir.storage.url, ())

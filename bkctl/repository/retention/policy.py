@@ -22,7 +22,8 @@ and those that end in the future (a clock was wrong, and all later backups would
 
 The rules are applied once more among the backups that a restore accepts, so that a corrupt chain
 takes no place from an intact one, and again among the chains in which no check has found wrong
-data. A finding never makes a backup expire earlier.
+data. A finding never makes a backup expire earlier. Likewise, a backup without an HMAC, which
+anybody can write, takes no place from one that has it. That rule needs no key.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from msgspec import Struct
 from bkctl.codec.tso import compose, to_datetime
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope, describe_tables
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupState, BackupSummary
 
@@ -255,6 +257,10 @@ def _kept_as_intact(
     # If every chain has a difference, the backups before it are the best that there is.
     if not trusted and (before := [each for each in intact if not chains.difference(each)]):
         yield before[0], "the newest backup without a known difference", ""
+    with_hmac = [each for each in intact if each.facts.trust is not Trust.UNAUTHENTICATED]
+    if 0 < len(with_hmac) < len(intact):
+        for backup, why in _kept_by_rules(with_hmac, policy, keeps_oldest=False):
+            yield backup, f"{why}, of the backups with an HMAC", ""
     if 0 < len(intact) < len(newest_first):
         for backup, why in _kept_by_rules(intact, policy):
             yield backup, f"{why}, of the intact backups", ""

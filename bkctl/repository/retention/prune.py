@@ -29,6 +29,7 @@ from bkctl.process import interrupts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, OpenFinding
@@ -127,7 +128,7 @@ def plan_prune(
     plan_from = partial(_plan, storage, policy, leftovers_after, now, store_id, assume_dropped)
     catalog = read_catalog(storage, trusts_cache=True)
     plan = plan_from(catalog)
-    if plan.removals and any(each.fingerprint for each in catalog.backups):
+    if plan.removals and any(e.fingerprint or _is_public(e) for e in catalog.backups):
         # Any backup that stays can displace an intact one, and the cache does not show corruption.
         catalog = read_catalog(storage)
         checked = read_many(partial(_with_schema_check, storage), catalog.backups)
@@ -135,13 +136,30 @@ def plan_prune(
     return plan
 
 
+def _is_public(backup: BackupSummary) -> bool:
+    return backup.facts.trust is Trust.PUBLIC
+
+
+def _check_encrypted_metadata(backup_dir: BackupDir) -> None:
+    """Raise CorruptionError for damage that a summary shows only with the key."""
+    for each in backup_dir.load_meta().listed:
+        with backup_dir.open_index(each.name) as stored:
+            if stored.sha256() != each.sha256:
+                raise CorruptionError(
+                    f"{backup_dir.where}: {each.name}: the file's SHA-256 does not match"
+                )
+
+
 def _with_schema_check(storage: Storage, backup: BackupSummary) -> BackupSummary:
     """Check a large backup's schema files, which br needs and a summary does not read."""
-    if not backup.fingerprint:
+    if not (backup.fingerprint or _is_public(backup)):
         return backup
     backup_dir = BackupDir(storage, backup.name)
     try:
-        deque(schema_entries(backup_dir), maxlen=0)
+        if _is_public(backup):
+            _check_encrypted_metadata(backup_dir.without_key())
+        else:
+            deque(schema_entries(backup_dir), maxlen=0)
     except CorruptionError as e:
         return replace(backup, state=BackupState.DAMAGED, remark=str(e))
     except OutageError:
@@ -165,6 +183,8 @@ def _plan(
             "cannot prune, because the saved results of verifications, which say which backups "
             f"are corrupt, cannot be read: {catalog.checks_error}"
         )
+    # Only the key shows adoption, and a prune must keep the same backups with and without it.
+    catalog = catalog.updated(replace(e, is_unadopted=False) for e in catalog.backups)
     others = [
         _judge_unfinished(storage, backup, leftovers_after, now, store_id)
         for backup in catalog.backups

@@ -1,0 +1,232 @@
+"""Which encrypted backups commands accept with the key, and what they can do without it."""
+
+from __future__ import annotations
+
+import copy
+import json
+import random
+import shutil
+
+import pytest
+
+from bkctl.codec.cipher import Cipher
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.sealed_claim import open_claim
+from bkctl.repository.catalog import cache
+from tests.support.console import bkctl
+from tests.system.test_repository_health import Site
+
+pytestmark = pytest.mark.usefixtures("one_process")
+KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "11" * 16
+OTHER_KEY = *KEY[:3], "22" * 16
+PLAINTEXT = "--crypter.method", "plaintext"
+FILTER = "--filter", "test.a"
+
+
+class EncryptedSite(Site):
+    def earlier_format(self, name, age, *options):
+        """Take an encrypted backup with plaintext metadata and no HMAC, as 0.23 did."""
+        publish = BackupDir.publish
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(BackupDir, "write_index", _without_key(BackupDir.write_index))
+            patch.setattr(BackupDir, "publish", _without_key(publish))
+            self.backup(name, age, *KEY, *options)
+        lock, cipher = self.repo / name / "backup.lock", Cipher(KEY[1], bytes.fromhex(KEY[3]))
+        claim = json.loads(open_claim(lock.read_bytes(), name, cipher))
+        lock.write_text(json.dumps({k: v for k, v in claim.items() if k != "run_id"}))
+        shutil.rmtree(self.repo / ".bkctl-cache", ignore_errors=True)
+
+    def plant(self, name, age, *options):
+        """Add a plaintext backup that was taken into another repository."""
+        elsewhere = copy.copy(self)
+        elsewhere.repo = self.repo.with_name("elsewhere")
+        elsewhere.backup(name, age, *options)
+        shutil.move(elsewhere.repo / name, self.repo / name)
+
+    def scan(self, *args):
+        return self.run("scan", *args, "--json", "--limit", 1, *KEY)
+
+    def restore(self, *args):
+        shutil.rmtree(target := self.repo.with_name("restored"), ignore_errors=True)
+        return self.run("restore", *args, "--to", target, *KEY)
+
+    def alter(self, name, file="backupmeta", at=40):
+        data = bytearray((path := self.repo / name / file).read_bytes())
+        data[at] ^= 1
+        path.write_bytes(data)
+
+    def pruned(self, *options):
+        done = self.run("prune", "--dry-run", "--json", *options)
+        assert done.code == 0, done.stderr
+        return {each["name"] for each in done.document["backups"] if each["action"] == "remove"}
+
+
+def _without_key(method):
+    return lambda backup_dir, *args: method(backup_dir.without_key(), *args)
+
+
+@pytest.fixture(scope="module")
+def upgraded(tmp_path_factory):
+    """Two series, each with a chain that began in the earlier format."""
+    site = EncryptedSite(tmp_path_factory.mktemp("upgraded"))
+    site.earlier_format("a-older", 35, *FILTER)
+    site.earlier_format("old", 30)
+    site.earlier_format("a-old", 29, *FILTER)
+    assert site.backup("incr", 20, "--incremental", *KEY).document["base"] == "old"
+    assert site.backup("a-incr", 19, "--incremental", *FILTER, *KEY).document["base"] == "a-old"
+    site.backup("mon", 9, *KEY)
+    site.backup("tue", 8, *KEY)
+    site.backup("a-new", 7, *FILTER, *KEY)
+    return site
+
+
+@pytest.fixture(params=["small", "cached"])
+def site(upgraded, tmp_path, request, monkeypatch):
+    if request.param == "cached":
+        monkeypatch.setattr(cache, "_MIN_METADATA_BYTES", 0)
+    own = copy.copy(upgraded)
+    own.repo = shutil.copytree(upgraded.repo, tmp_path / "repo")
+    return own
+
+
+def test_a_result_says_which_adopted_backup_it_rests_on(site):
+    for name, expected in ("old", ["old"]), ("incr", ["old"]), ("tue", None):
+        for done in site.scan(name), site.run("verify", name, "--json", *KEY):
+            assert (done.code, done.document.get("unauthenticated")) == (0, expected)
+    done = site.restore("incr")
+    assert (done.code, "warning" in done.stderr) == (0, False)
+    assert "not authenticated: data of backup old" in done.stdout
+
+
+def test_a_merge_inherits_that_its_source_had_no_hmac(site):
+    site.backup("incr2", 15, "--start-ts", site.ts(20), *KEY)
+    assert site.run("merge", "incr", "--name", "merged", *KEY).code == 0
+    assert site.run("delete", "incr", "old").code == 0
+    done = site.scan("incr2")
+    assert (done.code, done.document["unauthenticated"]) == (0, ["merged"])
+
+
+def test_a_planted_backup_is_neither_latest_nor_a_base_and_is_refused_by_name(site):
+    site.plant("planted", 2)
+    done = site.restore("--json")
+    assert (done.code, done.document["backups"]) == (8, ["tue"])
+    assert "planted may be newer, but was skipped: it has no HMAC" in done.stderr
+    own_url = bkctl("scan", "--storage", site.repo / "planted", *KEY)
+    for done in site.scan("planted"), site.restore("planted"), own_url:
+        assert (done.code, done.stdout) == (5, "")
+    assert site.run("verify", "planted", *KEY).code == 5
+    assert site.restore("planted", "--overrule", "findings").code == 8
+    assert site.run("scan", "planted", "--limit", 1).code == 0
+    assert "tue" not in site.pruned("--keep-last", 1, *KEY)
+    assert site.backup("wed", 1, "--incremental", *KEY).document["base"] == "tue"
+    assert (site.scan().code, site.scan("planted").code) == (0, 5)
+
+
+def test_an_adopted_backup_cannot_be_changed(site):
+    with (site.repo / "old/report.json").open("a") as report:
+        report.write("\n")
+    assert (site.scan("old").code, site.scan("incr").code, site.scan("tue").code) == (5, 5, 0)
+
+
+@pytest.mark.parametrize(
+    ("file", "at"), [("backupmeta", 0), ("backupmeta", 40), ("backupmeta.report", 40)]
+)
+def test_latest_passes_over_a_forged_backup_whatever_time_it_claims(site, file, at):
+    site.alter("tue", file, at)
+    for public in "report.json", "backup.lock":
+        shutil.copy(site.repo / "incr" / public, site.repo / "tue")
+    done = site.restore("--json")
+    assert (done.code, done.document["backups"]) == (8, ["mon"])
+    assert site.scan("tue").code == 5
+    assert site.backup("wed", 1, "--incremental", *KEY).document["base"] != "tue"
+
+
+def test_only_the_recorded_base_is_accepted(site):
+    site.backup("wed", 5, "--incremental", *KEY)
+    site.backup("twin", 8, *KEY)
+    (site.repo / "tue").rename(site.repo / "moved")
+    assert site.scan("wed").code == 0
+    shutil.rmtree(site.repo / "moved")
+    (site.repo / "twin").rename(site.repo / "tue")
+    assert site.scan("wed").code == 5
+
+
+def test_a_plaintext_backup_is_no_base_with_a_key(site):
+    site.backup("plain", 5, *PLAINTEXT)
+    shutil.rmtree(site.repo / ".bkctl-cache", ignore_errors=True)
+    for name in site.names() - {"plain"}:
+        shutil.rmtree(site.repo / name)
+    document = site.backup("next", 3, "--start-ts", site.ts(5), *KEY).document
+    assert (document["start_ts"], document["base"]) == (0, "")
+
+
+def test_a_renamed_backup_says_so_and_swapped_names_are_refused(site):
+    (site.repo / "mon").rename(site.repo / "kept")
+    done = site.scan("kept")
+    (renamed,) = done.document["renamed"]
+    assert (done.code, renamed["published_as"], renamed["end_ts"]) == (0, "mon", site.ts(9))
+    (site.repo / "tue").rename(site.repo / "mon")
+    (site.repo / "kept").rename(site.repo / "tue")
+    own_url = bkctl("scan", "--storage", site.repo / "tue", *KEY)
+    assert (site.scan("tue").code, site.restore("mon").code, own_url.code) == (5, 5, 5)
+    done = site.restore("--json")
+    assert (done.code, done.document["backups"]) == (0, ["mon"])
+
+
+def test_the_schedule_needs_no_key(site, tmp_path):
+    assert site.run("merge", "a-incr", "--name", "a-merged", *KEY).code == 0
+    done = bkctl("copy", site.repo, tmp_path / "copy", "--warnings-only")
+    assert (done.code, done.stderr) == (0, "")
+    site.repo = tmp_path / "copy"
+    assert site.scan("a-incr").code == 0
+    for command in (
+        ("list",),
+        ("show", "a-incr"),
+        ("show", "a-merged"),
+        ("status", "--max-age", "10d"),
+        ("verify", "--all"),
+        ("pin", "mon"),
+        ("tag", "a-new", "--add", "good"),
+        ("delete", "incr"),
+        ("prune", "--keep-last", 1),
+    ):
+        done = site.run(*command, "--warnings-only")
+        assert (done.code, done.stderr) == (0, ""), command
+    assert site.names() == {"mon", "tue", "a-new"}
+    assert site.run("status", "--max-age", "10d").code == 0
+    done = site.run("scan", "tue")
+    assert (done.code, done.stdout, "--crypter.key" in done.stderr) == (2, "", True)
+
+
+def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):
+    assert site.backup("rotated", 2, "--incremental", *OTHER_KEY).document["start_ts"] == 0
+    assert site.run("show", "tue", *OTHER_KEY).code == 0
+    assert site.run("scan", "tue", *OTHER_KEY).code == 2
+    assert {"mon", "tue"} <= site.pruned("--keep-last", 1, *OTHER_KEY)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_prune_without_the_key_deletes_nothing_that_one_with_the_key_keeps(tmp_path, seed):
+    rng, site = random.Random(seed), EncryptedSite(tmp_path)
+    scopes = (), FILTER, ("--filter", "test.b")
+    for number, age in enumerate(sorted(rng.sample(range(1, 39), 12), reverse=True)):
+        name = f"night{number}"
+        options = (*rng.choice(scopes), *rng.choice([(), ("--incremental",), ("--incremental",)]))
+        if number < 4:
+            site.earlier_format(name, age, *options)
+        elif rng.random() < 0.15:
+            site.backup(name, age, *options, *PLAINTEXT)
+        else:
+            site.backup(name, age, *options, *KEY)
+            if rng.random() < 0.3:
+                assert site.run("merge", name, "--name", f"merged{number}", *KEY).code == 0
+    removed = set()
+    for _ in range(8):
+        rule = rng.choice(["--keep-last", "--keep-daily", "--keep-weekly", "--keep-monthly"])
+        policy = rule, rng.randint(1, 3)
+        keyless = site.pruned(*policy)
+        assert keyless <= site.pruned(*policy, *KEY), policy
+        removed |= keyless
+    assert removed
+    assert site.run("prune", "--keep-last", 1).code == 0
+    assert site.run("verify", "--all").code == 0
