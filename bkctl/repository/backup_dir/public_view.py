@@ -96,7 +96,8 @@ def encode_public_meta(meta: BackupMeta, metadata_files: Iterable[IndexObject]) 
 def split_public_meta(meta: BackupMeta) -> tuple[BackupMeta, tuple[IndexObject, ...]]:
     """Return the contents of backupmeta.files without the metadata files, and those files."""
     others = tuple(IndexObject(e.name, e.sha256, e.size) for e in meta.files if not e.cf)
-    return replace(meta, files=tuple(each for each in meta.files if each.cf)), others
+    data_files = tuple(each for each in meta.files if each.cf)
+    return replace(meta, files=data_files, tables=None), others
 
 
 class DataFilesOnly:

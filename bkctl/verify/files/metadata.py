@@ -94,7 +94,7 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMe
         listed, problems = _check_public_files(backup_dir, stored)
         findings += problems
     statistics: tuple[StatsObject, ...] = ()
-    if meta.tables is not None and stored.trust is not Trust.PUBLIC:
+    if meta.tables is not None:
         objects = meta.tables.unopened if schemas else ()
         damages = list(_check_objects(backup_dir, objects))
         try:
