@@ -132,7 +132,7 @@ def test_another_key_is_no_corruption(repository):
 
 @pytest.mark.parametrize("key", [KEY, OTHER_KEY, ()])
 def test_copy_needs_no_key(repository, tmp_path, key):
-    done = bkctl("copy", "--from", repository, "--to", tmp_path / "copy", *key)
+    done = bkctl("copy", repository, tmp_path / "copy", *key)
     assert done.code == 0, done.stderr
     own, copied = (
         {path.name: path.read_bytes() for path in (place / "b").iterdir()}
