@@ -192,7 +192,7 @@ def read_chain(
         coverage.complete_keys,
         holes,
         coverage.uncovered - coverage.excluded,
-        not family and _has_schemas(links, coverage),
+        not family and _has_schemas(links, coverage, cipher),
         family,
         coverage.through,
         loaded.links[-1].lineages,
@@ -245,13 +245,15 @@ def _raw_column_family(storage: Storage, links: Sequence[LoadedBackup]) -> str:
     return next(iter(families), DEFAULT)
 
 
-def _has_schemas(links: Sequence[LoadedBackup], coverage: ChainCoverage) -> bool:
+def _has_schemas(
+    links: Sequence[LoadedBackup], coverage: ChainCoverage, cipher: Cipher | None
+) -> bool:
     """Return whether the backup chain has all of TiDB's meta keys, and may have schemas in them."""
     covered = tuple(CoveredKeys(keys, 0) for keys in coverage.complete_keys.ranges)
     if not is_for_tables("full", links[-1].meta.api_version, covered):
         return False
     layers = [
-        (BackupSnapshot(link.backup_dir, link.meta.files), usable)
+        (BackupSnapshot(link.backup_dir, link.meta.files, cipher), usable)
         for link, usable in zip(links, coverage.usable, strict=True)
     ]
     try:
