@@ -25,7 +25,8 @@ def test_each_tool_restores_the_encrypted_backups_of_the_other(release, tmp_path
             truth = sql.truth()
             source = *cluster.db_options, "--pd", cluster.pd, "--end-ts", truth.ts, *key
             for name, patch in (("inline", ""), ("indexed", WITH_INDEX_FILES)):
-                run_bkctl("backup", *source, "--storage", tmp_path / name, "--name", "b", patch=patch)
+                place = "--storage", tmp_path / name, "--name", "b"
+                run_bkctl("backup", *source, *place, patch=patch)
             assert list(tmp_path.glob("indexed/b/backupmeta.datafile.*"))
             assert list(tmp_path.glob("indexed/b/backupmeta.schema.*"))
             br(cluster, "backup", "full", "-s", tmp_path / "br" / "b", "--backupts", truth.ts, *key)

@@ -50,6 +50,7 @@ from bkctl.repository.backup_dir.sealed_claim import DELETED_FIELD as DELETED_FI
 from bkctl.repository.backup_dir.sealed_claim import open_claim, run_id_in
 from bkctl.repository.backupmeta.authenticated_meta import (
     Attachments,
+    Authentic,
     ForgedError,
     Trust,
     authenticate,
@@ -147,6 +148,7 @@ class _OpenMeta(Struct, frozen=True):
     sha256: Callable[[], bytes]
     trust: Trust
     name: str = META_NAME
+    authentic: Authentic | None = None
 
 
 class BackupDir:
@@ -451,6 +453,8 @@ class BackupDir:
 
         with self._open_meta() as opened:
             meta = read_meta(opened.plaintext, f"{self.where}: {opened.name}", open_named, most)
+            if opened.authentic is not None:
+                meta = opened.authentic.with_chunk_tags(meta)
             unopened = () if meta.tables is None else meta.tables.unopened
             names = (*index_names, *(each.name for each in unopened))
             sha256 = opened.sha256()
@@ -535,9 +539,9 @@ class BackupDir:
                 yield _OpenMeta(files, stored.sha256, Trust.PUBLIC, FILES_NAME)
                 self._check_public_meta(files.sha256())
         elif found := authenticate(stored, cipher, f"{self.where}: {META_NAME}"):
-            plaintext, attached, sha256 = found
-            self._authenticated = attached, sha256
-            yield _OpenMeta(plaintext, lambda: sha256, Trust.AUTHENTICATED)
+            sha256 = found.sha256
+            self._authenticated = found.attached, sha256
+            yield _OpenMeta(found.message, lambda: sha256, Trust.AUTHENTICATED, authentic=found)
         elif has_label(stored, cipher) or cipher.check_value in str(self._read_claim_fields()):
             raise self._forged()
         else:

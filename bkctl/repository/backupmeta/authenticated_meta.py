@@ -3,10 +3,11 @@
     IV, which starts with the mark | AES-CTR of:
         ddls        a label, and the HMAC-SHA256 of the IV and of all plaintext after this field
         ddls        the IV and the hashes of backupmeta.report, and the run's backup.lock
+        ddls        the chunk tags of the files that the message itself lists
         the BackupMeta message
 
 Of a field that occurs several times, protobuf keeps the last value. The message has its own `ddls`,
-so br ignores the first two.
+so br ignores the first three. New fields would not do: recent versions of br refuse them.
 """
 
 from __future__ import annotations
@@ -17,11 +18,13 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.iv import IV_SIZE, META_MARK
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
 from bkctl.repository.backupmeta.encrypted_meta import unchanging
+from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.storage.stored import StoredObject
 
 if TYPE_CHECKING:
@@ -64,6 +67,22 @@ class Attachments(Struct, frozen=True):
     claim: bytes
 
 
+class Authentic(Struct, frozen=True):
+    """The parts of a backupmeta whose HMAC is valid, and the SHA-256 of the stored file."""
+
+    message: StoredObject
+    attached: Attachments
+    tags: StoredObject
+    sha256: bytes
+
+    def with_chunk_tags(self, meta: BackupMeta) -> BackupMeta:
+        """Return the parsed `message` with the chunk tags that were moved out of it."""
+        moved = backup_pb2.BackupMeta.FromString(self.tags.read_at(0, self.tags.size))
+        tags = {file.name: file.chunk_tags for file in moved.files}
+        files = (replace(e, chunk_tags=tags.get(e.name, e.chunk_tags)) for e in meta.files)
+        return replace(meta, files=tuple(files))
+
+
 def has_mark(stored: StoredObject) -> bool:
     """Return whether a backupmeta must have a valid HMAC."""
     return stored.read_at(0, len(META_MARK)) == META_MARK
@@ -74,11 +93,21 @@ def encrypt_meta(message: bytes, attached: Attachments, cipher: Cipher) -> bytes
     iv = META_MARK + os.urandom(IV_SIZE - len(META_MARK))
     hashes = attached.report_sha256 + attached.head_sha256
     second = _field(attached.report_iv + hashes + attached.claim)
+    message, tags = _split_off_tags(message)
     mac = cipher.mac()
-    for part in (iv, second, message):
+    for part in (iv, second, third := _field(tags), message):
         mac.update(part)
     context = cipher.meta_at(iv, 0)
-    return b"".join((iv, *map(context.update, (_START, mac.digest(), second, message))))
+    return b"".join((iv, *map(context.update, (_START, mac.digest(), second, third, message))))
+
+
+def _split_off_tags(encoded: bytes) -> tuple[bytes, bytes]:
+    message = backup_pb2.BackupMeta.FromString(encoded)
+    tags = backup_pb2.BackupMeta(version=1)  # An empty field would not be written.
+    for file in (*message.files, *message.raw_range_index.data_files):
+        tags.files.add(name=file.name, chunk_tags=file.chunk_tags)
+        file.ClearField("chunk_tags")
+    return message.SerializeToString(deterministic=True), tags.SerializeToString()
 
 
 def has_label(stored: StoredObject, cipher: Cipher) -> bool:
@@ -88,10 +117,8 @@ def has_label(stored: StoredObject, cipher: Cipher) -> bool:
     return bool(start) and cipher.meta_at(iv, 0).update(start) == _START
 
 
-def authenticate(
-    stored: StoredObject, cipher: Cipher, where: str
-) -> tuple[StoredObject, Attachments, bytes] | None:
-    """Return a marked backupmeta's message, attachments and SHA-256, or None for a wrong HMAC.
+def authenticate(stored: StoredObject, cipher: Cipher, where: str) -> Authentic | None:
+    """Return the parts of a marked backupmeta, or None if its HMAC is wrong.
 
     Reads of the message raise CorruptionError if the storage returns other bytes than it did here.
     """
@@ -123,5 +150,10 @@ def authenticate(
         stream.take(_HASH_SIZE),
         stream.take(end - stream.position),
     )
-    message = StoredObject(lambda at, length: rest.read_at(end + at, length), rest.size - end)
-    return message, attached, fixed.sha256()
+    stream.skip(1)
+    end = stream.varint() + stream.position
+
+    def part(first: int, last: int) -> StoredObject:
+        return StoredObject(lambda at, length: rest.read_at(first + at, length), last - first)
+
+    return Authentic(part(end, rest.size), attached, part(stream.position, end), fixed.sha256())

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.publish import br_schemas
 from bkctl.codec.cipher import Cipher
+from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import CHUNK
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -125,6 +126,16 @@ def test_a_restore_needs_no_public_file(repository, tmp_path):
     assert done.code == 0, done.stderr
 
 
+def test_backupmeta_has_no_field_that_br_does_not_know(tmp_path):
+    assert Stored(RELEASES[0], tmp_path).backup(tmp_path / "repo", "b", "third", *KEY).code == 0
+    data = (tmp_path / "repo/b/backupmeta").read_bytes()
+    seen = backup_pb2.BackupMeta.FromString(CIPHER.meta_at(data[:16], 0).update(data[16:]))
+    files = *seen.files, *seen.raw_range_index.data_files
+    assert (seen.ddls, {file.chunk_tags for file in files}) == (b"[]", {b""})
+    with opened(tmp_path / "repo", CIPHER) as storage:
+        assert all(file.chunk_tags for file in BackupDir(storage, "b").read_meta().files)
+
+
 def test_another_key_is_no_corruption(repository):
     with opened(repository, OTHER) as storage, pytest.raises(EncryptedMetaError):
         BackupDir(storage, "b").load_meta()
@@ -160,19 +171,19 @@ def test_only_the_authentic_head_of_a_corrupt_report_is_salvaged(repository, at)
         found = BackupDir(storage, "b").read_report()
         assert (found.is_salvaged, found.covered, found.uncertain) == (True, true.covered, ())
         with BackupDir(storage, "b").open_index("backupmeta") as stored:
-            iv = authenticate(stored, CIPHER, "")[1].report_iv
+            iv = authenticate(stored, CIPHER, "").attached.report_iv
         rewrite(path, CIPHER.at(iv, 0).update(replace(true, end_ts=1).to_json()))
         with pytest.raises(ForgedError):
             BackupDir(storage, "b").read_report()
 
 
 def test_a_large_backupmeta_that_changes_after_its_check_is_not_used():
-    message = random.Random(1).randbytes(4 * CHUNK)
+    message = backup_pb2.BackupMeta(ddls=random.Random(1).randbytes(4 * CHUNK)).SerializeToString()
     attached = Attachments(bytes(16), bytes(32), bytes(32), b"{}" * 200)
     data = bytearray(encrypt_meta(message, attached, CIPHER))
     stored = StoredObject(lambda at, length: bytes(data[at : at + length]), len(data))
-    plaintext, found, _ = authenticate(stored, CIPHER, "b")
-    assert (plaintext.read_at(0, len(message)), found) == (message, attached)
+    found = authenticate(stored, CIPHER, "b")
+    assert (found.message.read_at(0, len(message)), found.attached) == (message, attached)
     data[CHUNK + 5000] ^= 1
     with pytest.raises(CorruptionError, match="changed while"):
-        plaintext.read_at(CHUNK, 10)
+        found.message.read_at(CHUNK, 10)
