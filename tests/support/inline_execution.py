@@ -189,6 +189,8 @@ def _once(read: Callable[..., Any], file_name: str) -> Callable[..., Any]:
     known: dict[object, Any] = {}
 
     def read_once(backup_dir: BackupDir, *args: object, **options: object) -> Any:
+        if backup_dir._cipher is not None:  # The result depends on the key, and on other files.
+            return read(backup_dir, *args, **options)
         root = str(backup_dir._storage.url).removeprefix("local://")
         path = Path(root, backup_dir.object_name(file_name))
         try:
