@@ -22,6 +22,7 @@ from bkctl.process.events import Doubt, Listener, Routine
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.checks import (
@@ -234,6 +235,10 @@ class Verifier:
         """
         started_at = time.monotonic()
         backup_dir = open_backup(self._storage, name)
+        public = (e.name for e in self.catalog.backups if e.facts.trust is Trust.PUBLIC)
+        has_other_key = not needs_key and self._cipher is not None and name in public
+        if has_other_key:
+            backup_dir = backup_dir.without_key()
         description = check_metadata(backup_dir, schemas=True)
         meta = description.meta
         if meta is not None and meta.start_version and not meta.end_version:
@@ -254,6 +259,8 @@ class Verifier:
         corrupt = _to_record(description.findings, Level.SIZE)
         if meta is not None:
             try:
+                if has_other_key:
+                    raise UsageError(f"{backup_dir.where} is encrypted with another key")
                 if level is Level.DEEP or against is not None or self._cipher is not None:
                     check_key(backup_dir.where, backup_dir.open_file, meta.files, self._cipher)
             except UsageError as e:

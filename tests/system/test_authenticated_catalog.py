@@ -201,6 +201,11 @@ def test_the_schedule_needs_no_key(site, tmp_path):
 def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):
     assert site.backup("rotated", 2, "--incremental", *OTHER_KEY).document["start_ts"] == 0
     assert site.run("show", "tue", *OTHER_KEY).code == 0
+    done = site.run("verify", "--all", "--level", "deep", *OTHER_KEY)
+    assert (done.code, "tue is encrypted with another key" in done.stdout + done.stderr) == (
+        0,
+        True,
+    )
     assert site.run("scan", "tue", *OTHER_KEY).code == 2
     assert {"mon", "tue"} <= site.pruned("--keep-last", 1, *OTHER_KEY)
 

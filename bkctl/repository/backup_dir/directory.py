@@ -164,7 +164,7 @@ class BackupDir:
 
     def without_key(self) -> BackupDir:
         """Return the directory as a reader without a key sees it."""
-        view = BackupDir(self._storage, self.name)
+        view = type(self)(self._storage, self.name)
         view._is_keyless = True
         return view
 
