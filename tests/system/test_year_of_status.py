@@ -83,7 +83,8 @@ class KeyedSite(Site):
             line = line.replace("--topology prod", f"--db {self.folder / 'frozen'} --jobs 1")
         regions = [(2, b"", b"t", 5)] if self.lasts("gaps") else [(2, b"", b"", 5)]
         self.store.set_regions(regions)
-        return line + " --allow-gaps" * self.lasts("gaps")
+        # The gap includes mysql.tidb, without which br would refuse the schemas.
+        return line + " --allow-gaps --no-schemas" * self.lasts("gaps")
 
     def command(self, line, repository):
         """Run a cron line on a repository, and note the damage that it has named."""
