@@ -1,17 +1,17 @@
 """Read TiDB's schemas from the stores before planning, to resolve table names and filters.
 
 The TiDB meta keys are scanned like any other keys, at the same timestamp and by the same workers,
-into a private temporary directory that is removed after they are read.
+into a private temporary directory, with a random key. It is removed after they are read.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.codec.cipher import random_cipher
 from bkctl.errors import (
     AccessError,
     BkctlError,
@@ -27,7 +27,6 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
-from bkctl.raft.stores import Stores
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
@@ -49,9 +48,6 @@ from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
-
-if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
 
 
 _FOLDER, _NAME = "bkctl-schemas-", "schemas"
@@ -77,7 +73,7 @@ def open_store_schemas(
             "--topology, or remove --filter and specify keys by table ID, such as t100_r500"
         )
     reading = replace(reading, scope=Scope(reading.scope.end_ts, 0, *window), keeps_files=True)
-    read, cipher = _plan(reading, regions, window), _cipher(reading.stores)
+    read, cipher = _plan(reading, regions, window), random_cipher()
     context = RunContext(context.executor, Listener(), context.is_cancelled, context.notify)
     with PrivateFolder(_FOLDER, reading.request.source.work_dir) as folder:
         spec = StorageSpec("local", path=str(folder / "files"))
@@ -137,12 +133,3 @@ def _check(result: RunResult) -> None:
             raise KeyIsLockedError(message)
         is_io = issubclass(failure.error, StorageError | AccessError)
         raise (failure.host_error or (StorageError if is_io else BkctlError))(message)
-
-
-def _cipher(stores: Stores) -> Cipher | None:
-    """Return a random cipher if any store is encrypted, so that no plaintext is written to disk."""
-    if not any(source.is_encrypted for source in stores.sources):
-        return None
-    from bkctl.codec.cipher import random_cipher
-
-    return random_cipher()
