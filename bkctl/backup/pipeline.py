@@ -35,7 +35,7 @@ from bkctl.backup.publish.report import (
     refusal_report,
     require_report_fits,
 )
-from bkctl.backup.publish.resume import was_started_by_table
+from bkctl.backup.publish.resume import lacks_seal, was_started_by_table
 from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
 from bkctl.backup.publish.unknown_features import with_unknown_features
@@ -266,7 +266,7 @@ def select_base(
     name, resumes, gc = request.name, request.resume, None
     if request.resume_newest:
         unfinished = find_unfinished(storage, subject, scope.start_ts, name)
-        if unfinished and (name or BackupDir(storage, unfinished.name).can_be_published()):
+        if unfinished and (name or _is_worth_resuming(BackupDir(storage, unfinished.name))):
             earlier = structs.replace(scope, end_ts=unfinished.facts.end_ts or scope.end_ts)
             if gc := _check_resumed(request, earlier, source, base, unfinished.name):
                 name, scope = unfinished.name, earlier
@@ -287,6 +287,11 @@ def select_base(
         knows_gc=gc.is_known,
         gc_safe_point=gc.safe_point,
     )
+
+
+def _is_worth_resuming(backup_dir: BackupDir) -> bool:
+    # Without a seal, no checkpoint is kept, and anybody may have chosen the end timestamp.
+    return not lacks_seal(backup_dir) and backup_dir.can_be_published()
 
 
 def _check_resumed(
@@ -486,6 +491,8 @@ def _for_comparison(request: BackupRequest, context: RunContext) -> BackupReques
         with counted_storage(request.storage, context.listener.storage_used) as storage:
             start_ts = find_start(request, scope, subject, storage).start_ts
             unfinished = find_unfinished(storage, subject, start_ts, request.name)
+            if unfinished and not request.name and lacks_seal(BackupDir(storage, unfinished.name)):
+                return None
         return None if unfinished is None else unfinished.facts.end_ts
 
     plain = structs.replace(request, compares_replicas=False, outvoted=())

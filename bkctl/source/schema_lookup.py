@@ -49,7 +49,6 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
-
 _FOLDER, _NAME = "bkctl-schemas-", "schemas"
 
 

@@ -130,3 +130,15 @@ def test_resuming_seals_the_lock_of_an_earlier_release(source, tmp_path):
     back_up(source, tmp_path, "--resume")
     assert b"orders" not in lock.read_bytes()
     assert "paid" in bkctl("get", "shop.orders_r1", "--storage", tmp_path, *KEY).stdout
+
+
+@pytest.mark.parametrize("is_sealed", [True, False])
+def test_a_run_without_a_name_resumes_only_a_sealed_backup(source, tmp_path, is_sealed):
+    back_up(source, tmp_path)
+    for path in (*tmp_path.glob("b/backupmeta*"), tmp_path / "b/report.json"):
+        path.unlink()
+    if not is_sealed:
+        remove_seal(tmp_path / "b/backup.lock")
+    without_end = *source[:2], *source[4:]
+    done = bkctl("backup", *without_end, "--storage", tmp_path, "--resume", "--json", *KEY)
+    assert (done.code, done.document["name"] == "b") == (0, is_sealed), done.stderr

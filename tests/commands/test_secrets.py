@@ -120,9 +120,8 @@ def test_encrypted_report_has_no_keys_of_locks(site):
         site.store.must_prewrite_put(key, b"v", b"primary", at(0.6))
     site.store.must_commit(b"primary", at(0.6), at(0.7))
     (printed,) = night(1, *CRYPTER, "--resolve-locks")["decided_locks"]
-    (stored,) = json.loads(Path("repo/n1/report.json").read_text())["decided_locks"]
     assert bytes.fromhex(printed["key"]) == b"secret"
-    assert stored == {"key": "", "primary": "", "start_ts": at(0.6), "commit_ts": at(0.7)}
+    assert not json.loads(Path("repo/n1/report.json").read_text()).get("decided_locks")
     against = "--against", "store", "--region-map", "none"
     done = bkctl("verify", "--storage", "repo", *CRYPTER, *against)
     assert done.code == 0, done.stdout + done.stderr
