@@ -48,9 +48,11 @@ class KeyedSite(Site):
     def lasts(self, event):
         return len(self.states) < self.until[event]
 
+    def own_key(self):
+        return f" --crypter.method aes128-ctr --crypter.key-file {self.folder / 'key'}"
+
     def keys(self):
-        own = f" --crypter.method aes128-ctr --crypter.key-file {self.folder / 'key'}"
-        return "" if self.lasts("lost key") else own
+        return "" if self.lasts("lost key") else self.own_key()
 
     def begin(self, event):
         self.until[event] = len(self.states) + _NIGHTS_OF.get(event, 1)
@@ -110,7 +112,7 @@ class KeyedSite(Site):
                     self.check_restore(repository, day)
 
     def check_restore(self, repository, day):
-        source, target = f"--storage {repository}{self.keys()}".split(), self.folder / "restored"
+        source, target = f"--storage {repository}{self.own_key()}".split(), self.folder / "restored"
         age = bkctl("status", *source, "--json").document["chains"][0]["age_seconds"]
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("bkctl.repository.catalog.checks.CheckRecords.update", lambda *_: None)
