@@ -86,6 +86,7 @@ from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.restore_marks import RestoreMark, unfinished_mark
+from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verify.files.file import Finding
 
 _TEMPORARY = "bkctl-restore-"
@@ -256,7 +257,8 @@ class _ClusterRestore:
         request, plan = self._request, self._plan
         if not (self._is_undisturbed if request.read_back is None else request.read_back):
             return None
-        return ReadBack(request.what, plan.loaded, plan.schemas, self._layout, self._compared_at)
+        later = self._compared_at, self._ttl.edited | META_KEYS
+        return ReadBack(request.what, plan.loaded, plan.schemas, self._layout, *later)
 
     @property
     def _is_undisturbed(self) -> bool:

@@ -81,6 +81,11 @@ class TtlSwitch:
                 "tidb_ttl_job_enable = OFF as early as possible"
             )
 
+    @property
+    def edited(self) -> KeySet:
+        """The key ranges in which `apply` may write."""
+        return KeySet.of(map(_schemas, self._tables))
+
     def settings(self) -> Iterator[Setting]:
         """Yield the state in which the restore leaves each table's TTL."""
         for prefix, tables in self._tables.items():

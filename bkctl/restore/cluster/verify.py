@@ -31,7 +31,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import API_V2, StoreClient
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError, DamagedBackupError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import TS_SIZE
@@ -288,13 +288,15 @@ class ReadBack:
         schemas: LoadedChain,
         layout: Layout,
         ts: int = 0,
+        edited: KeySet = NO_KEYS,
     ) -> None:
         """Divide the keys into ranges. `schemas` is the chain that has the table names.
 
-        The cluster is read as of `ts`, or by default as of the backup's end.
+        The cluster is read as of `ts`. Without one, and in ranges with keys that the restore has
+        `edited` after the load, it is read as of the backup's end.
         """
         self._layout, self._backups = layout, loaded.backups
-        self._ts = ts or loaded.backups[-1].meta.end_version
+        self._ts, self._edited = ts, edited
         self._asks_tikv = what.fetching.verify and not layout.is_raw
         self._may_expire = layout.may_expire
         self._excerpts = Excerpts(loaded, what.backup.cipher)
@@ -344,7 +346,8 @@ class ReadBack:
                 yield from compared
 
     def _comparison(self, keys: KeyRange, now: int) -> _Comparison:
-        source, ts = self._source(keys), self._ts or now
+        later = 0 if self._edited.meets(keys) else self._ts
+        source, ts = self._source(keys), later or self._backups[-1].meta.end_version or now
         asks = self._asks_tikv and not any(each.replacements for each in source.excerpt.layers)
         known, seconds = self._known.get(keys), physical_ms(now) // 1000
         if known is not None and known.is_derived:
