@@ -257,7 +257,8 @@ class _ClusterRestore:
         request, plan = self._request, self._plan
         if not (self._is_undisturbed if request.read_back is None else request.read_back):
             return None
-        later = self._compared_at, self._ttl.edited | META_KEYS
+        edited = self._ttl.edited
+        later = self._compared_at, edited if self._settings is None else edited | META_KEYS
         return ReadBack(request.what, plan.loaded, plan.schemas, self._layout, *later)
 
     @property
