@@ -22,6 +22,11 @@ def test_each_tool_restores_the_encrypted_backups_of_the_other(release, tmp_path
     with Cluster(home, release, Settings()) as cluster:
         workload.prepare(cluster)
         with cluster.sql() as sql:
+            # A file of this size has chunk tags among its properties.
+            sql.run("CREATE TABLE shop.noise (id INT PRIMARY KEY, v BLOB)")
+            for first in range(0, 3000, 500):
+                rows = (f"({id}, RANDOM_BYTES(1000))" for id in range(first, first + 500))
+                sql.run(f"INSERT INTO shop.noise VALUES {', '.join(rows)}")
             truth = sql.truth()
             source = *cluster.db_options, "--pd", cluster.pd, "--end-ts", truth.ts, *key
             for name, patch in (("inline", ""), ("indexed", WITH_INDEX_FILES)):
@@ -29,6 +34,7 @@ def test_each_tool_restores_the_encrypted_backups_of_the_other(release, tmp_path
                 run_bkctl("backup", *source, *place, patch=patch)
             assert list(tmp_path.glob("indexed/b/backupmeta.datafile.*"))
             assert list(tmp_path.glob("indexed/b/backupmeta.schema.*"))
+            assert max(each.stat().st_size for each in tmp_path.glob("inline/b/*.sst")) > 2 << 20
             br(cluster, "backup", "full", "-s", tmp_path / "br" / "b", "--backupts", truth.ts, *key)
 
             for name in ("inline", "indexed"):
