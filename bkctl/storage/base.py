@@ -374,7 +374,7 @@ class Storage(ABC):
     """
 
     meta_cipher: Cipher | None = None
-    """The cipher that decrypts backup metadata which br wrote encrypted, or None."""
+    """The key for encrypted backup metadata. Without it, only the public files are read."""
     salvages_reports = False
     """Whether the usable part of a corrupt report.json is read, as --skip-damaged asks."""
 

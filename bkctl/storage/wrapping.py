@@ -16,6 +16,7 @@ class WrappedStorage(Storage):
 
     def __init__(self, inner: Storage) -> None:
         self._inner = inner
+        self.meta_cipher, self.salvages_reports = inner.meta_cipher, inner.salvages_reports
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._inner!r})"
