@@ -15,6 +15,7 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import parse_storage
 from tests.support.backup_schedule import Nights, at, chain_shows, store_shows
 from tests.support.console import bkctl
+from tests.support.earlier_format import without_hmac
 from tests.support.stored_report import sealed
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -97,7 +98,8 @@ def test_unverified_tidb_beside_a_verified_cluster_is_warned_of(capsys, has_tls)
 
 @pytest.mark.parametrize("command", ["verify", "status", "restore --to out", "scan"])
 def test_plaintext_increment_is_refused_unless_a_release_can_have_written_it(site, command):
-    full = night(1, *CRYPTER)
+    with without_hmac():
+        full = night(1, *CRYPTER)
     site.put(b"b", 1.5)
     night(1, storage="other")
     night(2, "--incremental", storage="other")

@@ -10,10 +10,12 @@ import shutil
 import pytest
 
 from bkctl.codec.cipher import Cipher
-from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.sealed_claim import open_claim
 from bkctl.repository.catalog import cache
+from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
+from tests.support.earlier_format import without_hmac
 from tests.system.test_repository_health import Site
 
 pytestmark = pytest.mark.usefixtures("one_process")
@@ -26,10 +28,7 @@ FILTER = "--filter", "test.a"
 class EncryptedSite(Site):
     def earlier_format(self, name, age, *options):
         """Take an encrypted backup with plaintext metadata and no HMAC, as 0.23 did."""
-        publish = BackupDir.publish
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(BackupDir, "write_index", _without_key(BackupDir.write_index))
-            patch.setattr(BackupDir, "publish", _without_key(publish))
+        with without_hmac():
             self.backup(name, age, *KEY, *options)
         lock, cipher = self.repo / name / "backup.lock", Cipher(KEY[1], bytes.fromhex(KEY[3]))
         claim = json.loads(open_claim(lock.read_bytes(), name, cipher))
@@ -59,10 +58,6 @@ class EncryptedSite(Site):
         done = self.run("prune", "--dry-run", "--json", *options)
         assert done.code == 0, done.stderr
         return {each["name"] for each in done.document["backups"] if each["action"] == "remove"}
-
-
-def _without_key(method):
-    return lambda backup_dir, *args: method(backup_dir.without_key(), *args)
 
 
 @pytest.fixture(scope="module")
@@ -196,6 +191,23 @@ def test_the_schedule_needs_no_key(site, tmp_path):
     assert site.run("status", "--max-age", "10d").code == 0
     done = site.run("scan", "tue")
     assert (done.code, done.stdout, "--crypter.key" in done.stderr) == (2, "", True)
+
+
+def test_a_new_key_adopts_no_planted_backup(site):
+    site.plant("planted", 1)
+    site.backup("rotated", 2, *OTHER_KEY)
+    assert site.run("scan", "planted", *OTHER_KEY).code == 5
+
+
+def test_a_record_of_a_comparison_counts_only_if_the_key_has_sealed_it(tmp_path):
+    public, keyed = LocalStorage(tmp_path), LocalStorage(tmp_path)
+    keyed.meta_cipher = Cipher(KEY[1], bytes.fromhex(KEY[3]))
+    CheckRecords(public).write("log-1-2", "kind", [1], is_sealed=True)
+    assert CheckRecords(public).read("log-1-2", "kind", list[int], is_sealed=True) == [1]
+    assert CheckRecords(keyed).read("log-1-2", "kind", list[int], is_sealed=True) is None
+    CheckRecords(keyed).write("log-1-2", "kind", [2], is_sealed=True)
+    assert CheckRecords(keyed).read("log-1-2", "kind", list[int], is_sealed=True) == [2]
+    assert CheckRecords(public).read("log-1-2", "kind", list[int], is_sealed=True) is None
 
 
 def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):

@@ -116,12 +116,12 @@ def is_trusted(catalog: Catalog, backup: BackupSummary) -> bool:
 
 def read_record(records: CheckRecords, later: BackupSummary, base: str) -> ComparisonRecord | None:
     """Return the record of comparing the chain with the hash `base` with `later`, if it exists."""
-    return records.read(later.subject, _kind(base), ComparisonRecord)
+    return records.read(later.subject, _kind(base), ComparisonRecord, is_sealed=True)
 
 
 def write_record(records: CheckRecords, later: BackupSummary, record: ComparisonRecord) -> None:
     """Store `record`, in place of any earlier one for the same two backups."""
-    records.write(later.subject, _kind(record.base), record)
+    records.write(later.subject, _kind(record.base), record, is_sealed=True)
 
 
 def differences_in(

@@ -39,6 +39,7 @@ from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.repository.backup_dir.public_view import (
     DataFilesOnly,
     Listing,
+    MetadataFilesOnly,
     encode_public_meta,
     encode_public_report,
     open_listing,
@@ -477,6 +478,13 @@ class BackupDir:
             sink = DataFilesOnly(sink) if opened.trust is Trust.PUBLIC else sink
             source = f"{self.where}: {opened.name}"
             return walk_meta(opened.plaintext, source, sink, self.open_index), opened.sha256()
+
+    def listed_metadata(self) -> tuple[IndexObject, ...]:
+        """Return the encrypted metadata files that backupmeta.files lists, with their hashes."""
+        sink = MetadataFilesOnly()
+        with self.without_key()._open_meta() as opened:
+            walk_meta(opened.plaintext, f"{self.where}: {opened.name}", sink, self.open_index)
+        return tuple(sink.found)
 
     @contextmanager
     def open_meta(self) -> Iterator[StoredObject]:

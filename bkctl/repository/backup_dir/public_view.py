@@ -123,6 +123,20 @@ class DataFilesOnly:
         """Ignore a schema, which is never public."""
 
 
+class MetadataFilesOnly(DataFilesOnly):
+    """Collects the other files in backupmeta.files, without keeping the data files in memory."""
+
+    def __init__(self) -> None:
+        self.found: list[IndexObject] = []
+
+    def is_new(self, name: str) -> bool:
+        return True
+
+    def add_file(self, file: backup_pb2.File, index: int = 0) -> None:
+        if not file.cf:
+            self.found.append(IndexObject(file.name, file.sha256, file.size))
+
+
 def encode_public_report(report: Report, claim: bytes, cipher: Cipher) -> bytes:
     """Return report.json for an encrypted backup, with its `Listing` sealed."""
     document = _public_report(report).to_json_dict()

@@ -211,17 +211,29 @@ class CheckRecords:
         own = f"{subject}."
         return [name.removeprefix(own) for name in self._names() if name.startswith(own)]
 
-    def read(self, subject: str, kind: str, shape: type[_T]) -> _T | None:
+    def read(
+        self, subject: str, kind: str, shape: type[_T], *, is_sealed: bool = False
+    ) -> _T | None:
         """Return the record of one `kind` about `subject`, or None if it is absent or invalid."""
+        name, cipher = f"{subject}.{kind}", self._storage.meta_cipher
         try:
-            return decode(self._read(f"{subject}.{kind}"), shape)
+            data = self._read(name)
+            if is_sealed and cipher is not None:
+                data = cipher.unseal(data, name.encode()) or b""
+            return decode(data, shape)
         except (NotFoundError, ValueError, CorruptionError):
             return None
 
-    def write(self, subject: str, kind: str, record: object) -> None:
-        """Store a struct as the record of one `kind` about `subject`. `kind` has no hyphen."""
+    def write(self, subject: str, kind: str, record: object, *, is_sealed: bool = False) -> None:
+        """Store a struct as the record of one `kind` about `subject`. `kind` has no hyphen.
+
+        If the repository has a key, nobody else can write a record that `is_sealed`.
+        """
+        name, data, cipher = f"{subject}.{kind}", encode(record), self._storage.meta_cipher
+        if is_sealed and cipher is not None:
+            data = cipher.seal(data, name.encode())
         if not self._is_single_backup():
-            self._storage.write(f"{CHECKS_FOLDER}/{subject}.{kind}", encode(record))
+            self._storage.write(f"{CHECKS_FOLDER}/{name}", data)
 
     def delete(self, subject: str, kinds: Iterable[str]) -> None:
         """Delete the records of these `kinds` about `subject`."""

@@ -41,7 +41,7 @@ def with_catalog_fields(backup_dir: BackupDir, meta: BackupMeta, report: Report)
     sources = _chain_of(catalog, report.merged_sha256)
     return replace(
         report,
-        adopted=_to_adopt(catalog, earlier),
+        adopted=_to_adopt(catalog, earlier, storage.meta_cipher.check_value),
         series=series,
         series_peers=tuple(sorted(peers)),
         has_unauthenticated_source=bool(
@@ -51,8 +51,12 @@ def with_catalog_fields(backup_dir: BackupDir, meta: BackupMeta, report: Report)
     )
 
 
-def _to_adopt(catalog: Catalog, earlier: Sequence[BackupSummary]) -> tuple[str, ...]:
+def _to_adopt(catalog: Catalog, earlier: Sequence[BackupSummary], own_key: str) -> tuple[str, ...]:
     if (adopted := adopted_by(catalog.backups)) is None:
+        # After a rotation, the previous key's list is unreadable. It had no later backup.
+        if others := [each.as_of for each in catalog.backups if each.facts.trust is Trust.PUBLIC]:
+            since = min(others)
+            earlier = [e for e in earlier if e.as_of < since or e.facts.key_check == own_key]
         return tuple(sorted({each.facts.adoption_id for each in earlier}))
     # The entries of deleted backups stay until the last one goes, for copies that keep them longer.
     is_needed = earlier or any(each.state in _UNKNOWN for each in catalog.backups)

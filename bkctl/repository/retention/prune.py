@@ -142,7 +142,7 @@ def _is_public(backup: BackupSummary) -> bool:
 
 def _check_encrypted_metadata(backup_dir: BackupDir) -> None:
     """Raise CorruptionError for damage that a summary shows only with the key."""
-    for each in backup_dir.load_meta().listed:
+    for each in backup_dir.listed_metadata():
         with backup_dir.open_index(each.name) as stored:
             if stored.sha256() != each.sha256:
                 raise CorruptionError(

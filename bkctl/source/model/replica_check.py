@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
@@ -97,7 +98,7 @@ class ReplicaCheck(Struct, frozen=True):
         found = [
             OpenFinding(
                 FindingKind.REPLICAS,
-                str(each),
+                str(replace(each, error="it is corrupt") if hides_keys and each.error else each),
                 now,
                 keys=KeyRange(b"", b"") if hides_keys else each.keys,
                 stores=each.differing,

@@ -136,7 +136,7 @@ def _check_public_files(
         with backup_dir.open_index(FILES_NAME) as files:
             if files.sha256() != listing.report.files_sha256:
                 raise CorruptionError(f"the file's SHA-256 does not match {REPORT_NAME}")
-        return backup_dir.without_key().load_meta().listed, []
+        return backup_dir.listed_metadata(), []
     except CorruptionError as e:
         return (), [_finding(e, backup_dir, FILES_NAME)]
 
