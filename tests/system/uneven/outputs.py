@@ -22,8 +22,8 @@ def chain_pairs(backup: Path, secret: bytes) -> dict[bytes, bytes]:
 
     This starts RocksDB's threads.
     """
-    chain = read_backup.find_chain(backup)
-    read_backup.check_chain(list(chain))
+    chain = read_backup.find_chain(backup, secret)
+    read_backup.check_chain(list(chain), secret)
     pairs: dict[str, bytes | None] = {}
     for each, wanted in reversed(chain.items()):
         with ExitStack() as stack:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from msgspec import structs
+from msgspec.structs import replace
 
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.publish import br_schemas as schemas
@@ -237,12 +238,17 @@ def test_corrupt_or_missing_backupmeta_side_files_are_detected(
             path.write_bytes(whole)
 
 
-def test_encrypted_backups_list_tables_only_on_request(tmp_path: Path) -> None:
+def test_encrypted_backups_list_their_tables_only_for_the_key(tmp_path: Path) -> None:
     end_ts, _ = small(tmp_path / "store")
     cipher = random_cipher()
-    full(tmp_path / "store", end_ts=end_ts, cipher=cipher)
-    assert b"test" not in (tmp_path / REPOSITORY / NAME / "backupmeta").read_bytes()
-    backup(tmp_path / "store", tmp_path / "b", name="b", end_ts=end_ts, cipher=cipher, schemas=True)
-    archive = TablesArchive.in_folder(tmp_path / "b" / "b")
+    wanted = request(tmp_path / "store", tmp_path / "b", name="b", end_ts=end_ts, cipher=cipher)
+    keyed = replace(wanted.storage, meta_cipher=cipher)
+    take_backup(replace(wanted, storage=keyed), Quiet())
+    folder = tmp_path / "b" / "b"
+    assert not any(b'"test"' in path.read_bytes() for path in folder.iterdir())
+    with open_storage(keyed) as storage, BackupDir(storage, "b").open_meta() as stored:
+        meta = stored.stream().take(stored.size)
+    sizes = {path.name: path.stat().st_size for path in folder.iterdir()}
+    archive = TablesArchive({"backupmeta": meta}.__getitem__, sizes)
     assert archive.problems() == []
     assert archive.tables().keys() == {("test", "one"), ("test", "two")}
