@@ -106,6 +106,7 @@ def all_commands(runs: Runs, store: SampleStore, *options: str) -> None:
     source = ("--db", store.path, "--region-map", store.region_map, "--jobs", "1", *options)
     key = ("--crypter.method", "aes128-ctr", "--crypter.key", "0f" * 16)
     runs.run("backup", *source, "--name", "full", "--end-ts", MID_TS)
+    runs.run("backup", *source, "--name", "base", "--end-ts", MID_TS, *key)
     runs.run("backup", *source, "--name", "i", "--start-ts", MID_TS, "--end-ts", END_TS, *key)
     runs.run("merge", "--name", "merged", "--jobs", "1", *key, *options)
     restored = runs.repository.parent.parent / "restored"
