@@ -84,18 +84,18 @@ def test_skip_damaged_saves_the_true_rows_beside_a_corrupt_base(tmp_path: Path, 
         code, found = run(command, log, out, *options)
         return code, set(found.items()) if isinstance(found, dict) else found
 
-    (code, truth), codes = read(), set()
-    assert code == 0
+    (usual, truth), losses = read(), []
+    assert usual == (8 if command == "restore" else 0)  # The log lacks an index.
     files = sorted(log.with_name("full").rglob("*.sst"), key=lambda each: -each.stat().st_size)
     for file in files if IS_SOAK else [e for e in files if e.name.endswith("_write.sst")][:4]:
         intact = file.read_bytes()
         file.write_bytes(bytes(len(intact)))
         code, found = read("--skip-damaged")
-        assert (code, found) == (0, truth) or (code == 8 and found <= truth), file
+        assert (code, found) == (usual, truth) or (code == 8 and found <= truth), file
         assert len(found) > len(truth) / 2
-        codes.add(code)
+        losses.append(code == 8 and found < truth)
         file.write_bytes(intact)
-    assert 8 in codes
+    assert any(losses)
 
 
 def test_a_corrupt_file_costs_only_its_tables_and_later_times(tmp_path: Path) -> None:

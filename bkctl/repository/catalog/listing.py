@@ -31,7 +31,8 @@ from bkctl.repository.backupmeta.names import (
     REPOSITORY_LOCK_NAME,
     is_backup_name,
 )
-from bkctl.repository.catalog.adoption import NOT_ADOPTED, NotAdopted, adopted_by
+from bkctl.repository.catalog.adoption import NotAdopted, adopted_by
+from bkctl.repository.catalog.adoption_id import NOT_ADOPTED
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta

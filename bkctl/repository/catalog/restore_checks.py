@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backupmeta.authenticated_meta import Trust
-from bkctl.repository.catalog.adoption import NOT_ADOPTED
+from bkctl.repository.catalog.adoption_id import NOT_ADOPTED
 from bkctl.repository.catalog.chain_coverage import ChainHole, ChainSoFar
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain

@@ -54,7 +54,7 @@ from bkctl.repository.backupmeta.names import (
     REPORT_NAME,
 )
 from bkctl.repository.catalog import cache
-from bkctl.repository.catalog.adoption import NOT_ADOPTED, adoption_id
+from bkctl.repository.catalog.adoption_id import NOT_ADOPTED, adoption_id
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
 from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.catalog.meta_totals import MetaTotals

@@ -24,12 +24,8 @@ from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.backup_dir.report import LATER_COMMITS, LATER_WRITES
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
-from bkctl.repository.catalog.adoption import (
-    NOT_ADOPTED,
-    adopted_by,
-    adoption_id,
-    describe_unauthenticated,
-)
+from bkctl.repository.catalog.adoption import adopted_by, describe_unauthenticated
+from bkctl.repository.catalog.adoption_id import NOT_ADOPTED, adoption_id
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.catalog.latest import MayBeNewer, series_key
