@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
-from select import select
 from typing import Any
 
 import pytest
@@ -146,7 +146,7 @@ class _Pool:
         events: list[PoolEvent] = []
         rest = self._target(job, lambda event: events.append(Emitted(0, job, event)), _never)
         while rest is not None and not rest.tell():
-            select([rest.fileno()], [], [])
+            wait_ready([rest.fileno()])
         gc.enable()  # a job disables it in its worker
         return [*events, JobDone(0, job)]
 

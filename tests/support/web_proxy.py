@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import select
 import socket
 import socketserver
 import threading
 from collections.abc import Iterator, Mapping
+from multiprocessing.connection import wait as wait_ready
 
 PASSWORD = "s3cret-of-tests"
 _LOGIN = base64.b64encode(f"dba:{PASSWORD}".encode())
@@ -37,7 +37,7 @@ class _Handler(socketserver.StreamRequestHandler):
             ):
                 self.wfile.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
                 peers = {self.connection: upstream, upstream: self.connection}
-                while data := (source := select.select(peers, [], [])[0][0]).recv(1 << 16):
+                while data := (source := wait_ready(peers)[0]).recv(1 << 16):
                     peers[source].sendall(data)
 
     def _answer(self, status):

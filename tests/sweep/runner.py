@@ -6,7 +6,6 @@ import gc
 import importlib
 import os
 import pkgutil
-import select
 import shlex
 import signal
 import sys
@@ -14,6 +13,7 @@ import threading
 import time
 import traceback
 from functools import cache
+from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,7 +84,7 @@ def run_bkctl(command, fault=None):
     if not (pid := os.fork()):
         _become_bkctl(command, said, fault and {**fault, "log": log})
     ended = os.pidfd_open(pid)
-    hangs = not select.select([ended], [], [], _HANG_SECONDS)[0]
+    hangs = not wait_ready([ended], _HANG_SECONDS)
     os.close(ended)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(pid, signal.SIGKILL)

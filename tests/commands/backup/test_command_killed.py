@@ -7,11 +7,11 @@ import itertools
 import json
 import os
 import random
-import select
 import signal
 import subprocess
 import sys
 import time
+from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 
 import pytest
@@ -90,7 +90,7 @@ def let_run(process: subprocess.Popen[str], seconds: float) -> None:
 def await_end(pid: int, seconds: float) -> None:
     """Wait up to `seconds` for a process to exit, without reaping it."""
     process = os.pidfd_open(pid)
-    select.select([process], [], [], seconds)
+    wait_ready([process], seconds)
     os.close(process)
 
 

@@ -6,11 +6,11 @@ import inspect
 import os
 import pty
 import re
-import select
 import shutil
 import signal
 import subprocess
 import sys
+from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 
 import pytest
@@ -169,6 +169,6 @@ def _read_until(terminal: int, wanted: bytes) -> None:
     """Read from a terminal until `wanted` appears, ignoring escape sequences."""
     seen = b""
     while wanted not in _ESCAPE.sub(b"", seen):
-        ready, _, _ = select.select([terminal], [], [], PATIENCE)
+        ready = wait_ready([terminal], PATIENCE)
         assert ready, f"{wanted!r} is not in {seen!r}"
         seen += os.read(terminal, 4096)

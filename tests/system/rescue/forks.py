@@ -9,13 +9,13 @@ import contextlib
 import importlib
 import os
 import pkgutil
-import select
 import signal
 import sys
 import tempfile
 import threading
 import traceback
 from collections.abc import Callable, Sequence
+from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 
 from msgspec import Struct
@@ -147,7 +147,7 @@ def run_captured(
     child = fork(run)
     ended = os.pidfd_open(child)
     try:
-        has_ended = bool(select.select([ended], [], [], timeout)[0])
+        has_ended = bool(wait_ready([ended], timeout))
     finally:
         os.close(ended)
         # The child has not been waited for, so no other process can have its ID yet.
