@@ -206,7 +206,7 @@ def test_times_from_the_later_backup_on_stay_readable_after_a_finding(repo):
 
 
 def test_a_reader_that_cannot_record_does_not_warn(repo, monkeypatch):
-    def refuse(*arguments):
+    def refuse(*arguments, **options):
         raise DeniedError("read-only")
 
     monkeypatch.setattr(CheckRecords, "write", refuse)
