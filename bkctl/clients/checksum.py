@@ -205,20 +205,25 @@ class Checksums:
         request.context.request_source = _SOURCE
         request.context.max_execution_duration_ms = _TIKV_SECONDS * 1000
         queued_at = time.monotonic()
-        with progress.waiting(), self._turn(services, request.context.peer.store_id) as work:
+        with progress.waiting(), self.turn(services, request.context.peer.store_id) as work:
             deadline.extend(time.monotonic() - queued_at)
             answer = self._send(services, request, timeout)
             if isinstance(answer, Response):
                 work.size = parse(ChecksumResponse, answer.data).total_bytes
                 if answer.HasField("exec_details"):
-                    work.seconds = answer.exec_details.time_detail.process_wall_time_ms / 1000
+                    times, later = answer.exec_details.time_detail, answer.exec_details_v2
+                    work.seconds = times.process_wall_time_ms / 1000
+                    # Releases without this field count it as processing.
+                    suspended = later.time_detail_v2.process_suspend_wall_time_ns / 1e9
+                    work.queued_seconds = times.wait_wall_time_ms / 1000 + suspended
             else:
                 work.size = answer.ByteSize()
         progress.made()
         return answer
 
     @contextmanager
-    def _turn(self, services: Services, store_id: int) -> Iterator[Work]:
+    def turn(self, services: Services, store_id: int) -> Iterator[Work]:
+        """Wait for one of a store's slots, and hold it while the block sends one request."""
         store = self._stores.setdefault(store_id, _Store())
 
         def wait(seconds: float) -> None:

@@ -9,7 +9,8 @@ has a few slots, each of which runs one request and then rests.
 A store gets more while no application uses the cluster. The delay of our own requests cannot show
 that, because an application's slowest requests suffer long before TiKV's read pool is full.
 
-Source: metrics.rs in TiKV's server, sst_importer and backup, and client-go's request_source.go.
+Source: metrics.rs in TiKV's server, sst_importer, backup and external_storage, and client-go's
+request_source.go.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
+from typing import Any
 
 from msgspec import Struct, field
 
@@ -28,32 +31,35 @@ from bkctl.codec.proto.debug_service_pb2 import GetMetricsRequest
 
 MOST_SLOTS = 4
 _FEWEST_CORES = 2.0
-_CORES = re.compile(r"^tikv_server_cpu_cores_quota (\d[\d.]*)$", re.MULTILINE)
-_REQUESTS = re.compile(
-    r'tikv_grpc_request_source_counter_vec\{source="(.*)"\} (\d[\d.e+]*)$', re.MULTILINE
-)
+_NUMBER = r" (\d[\d.e+]*)\n"
+_CORES = re.compile(r"tikv_server_cpu_cores_quota" + _NUMBER)
+_REQUESTS = re.compile(r'tikv_grpc_request_source_counter_vec\{source="(.*)"\}' + _NUMBER)
 # TiDB's own work, which may follow the kind of read, such as "retry_leader_"; and bkctl's.
 _BACKGROUND = re.compile(r"(?:(?!external_)[a-z]+_)*internal(?:_|$)|external_bkctl")
 # Imports, which include restores and ADD INDEX, and br's backups use other services than those.
-_BULK_WORK = re.compile(
-    r"^tikv_(?:import_rpc_duration|backup_range_size_bytes)_count\S* (\d[\d.e+]*)$", re.MULTILINE
-)
-_METRICS_SECONDS = 5.0
-# A manual compaction holds the only thread that serves metrics, and TiKV keeps each request that
-# has timed out in its queue. So the pause after a timeout doubles, between these limits.
-_FIRST_PAUSE, _LONGEST_PAUSE = 60.0, 1800.0
+_IMPORTS = re.compile(r"tikv_import_rpc_duration_count\S*" + _NUMBER)
+_BACKUP_FILES = re.compile(r"tikv_backup_range_size_bytes_count\S*" + _NUMBER)
+# Each backup request opens its storage. That of bkctl's requests is "noop".
+_STORAGES = re.compile(r'tikv_external_storage_create_seconds_count\{type="(.*)"\}' + _NUMBER)
+# For so long after one of bkctl's backup requests, new files can be its own.
+_OWN_FILES_SECONDS = 60.0
+# A manual compaction holds the only thread that serves metrics, and TiKV keeps even a request that
+# was given up in its queue. So a late request stays open, and no other follows it.
+_LATE_SECONDS, _OPEN_SECONDS = 5.0, 86400.0
 # About once a second, each of TiKV's threads publishes the count of one source.
 _WATCH_SECONDS, _FIRST_QUIET_SECONDS, _QUIET_SECONDS = 1.0, 3.0, 30.0
 # A store's metrics take megabytes, so each store of a large cluster is read less often.
 _MOST_READS_PER_SECOND = 4
-# A request that took longer than this has waited for other reads.
-_BUSY_RATIO, _NETWORK_SECONDS = 1.25, 0.05
+# A request that TiKV has queued for longer than this has waited for other reads.
+_BUSY_RATIO, _BUSY_SECONDS = 0.25, 0.05
+# To see an answer, a thread waits for the GIL about four times, for 5 ms each.
+_MOST_OWN_SECONDS = 0.02
 
 
 class Pacing(Struct, frozen=True):
     """The part of each store's cores to use, and the bytes per second that it may read.
 
-    `idle_share` applies while no application runs, and is at least one core of two or more.
+    `idle_share` applies while no application runs, and is at least two cores, if there are two.
     Without a `core_share`, a store gets one request at a time and does not rest.
     """
 
@@ -63,94 +69,141 @@ class Pacing(Struct, frozen=True):
 
 
 class Work(Struct):
-    """What a request has cost: the bytes that TiKV read, and its processing time if known."""
+    """What a request has cost: the bytes that TiKV read, and its own times if it reports them."""
 
     size: int = 0
     seconds: float | None = None
+    queued_seconds: float = 0.0
+
+    @property
+    def has_waited(self) -> bool:
+        """Whether the request had to wait for other reads."""
+        return self.queued_seconds > _BUSY_RATIO * (self.seconds or 0.0) + _BUSY_SECONDS
 
 
-class _Watched(Struct):
-    store_id: int
-    services: Services
-    lock: threading.Lock = field(default_factory=threading.Lock)
-    count: float | None = None
+class _Counts(Struct, frozen=True):
+    """A store's requests that are not background work, backup files, and backups to `noop`."""
+
+    requests: float
+    files: float
+    noops: float
+
+
+class _Load(Struct):
+    """What is known about a store. `is_asked` while a request for metrics may be in its queue."""
+
+    was_tried: threading.Event = field(default_factory=threading.Event)
+    is_asked: bool = False
+    asked_at: float = -math.inf
     read_at: float = -math.inf
+    counts: _Counts | None = None
+    cores: float = _FEWEST_CORES
     unknown_until: float = math.inf
-    cores: float | None = None
+    application_at: float = -math.inf
+    noop_at: float = -math.inf
+
+    def note(self, metrics: str) -> None:
+        """Take in the store's metrics, which are empty after an error."""
+        now, before, counts = time.monotonic(), self.counts, _counts_in(metrics)
+        if found := _CORES.search(metrics):
+            self.cores = max(1.0, float(found[1]))
+        if before is None:
+            self.unknown_until = now + _FIRST_QUIET_SECONDS
+        elif counts is not None:
+            if counts.noops != before.noops:
+                self.noop_at = now
+            runs_br = counts.files != before.files and now > self.noop_at + _OWN_FILES_SECONDS
+            if runs_br or counts.requests != before.requests:
+                self.application_at = now
+        self.counts, self.read_at = counts, now
 
 
-Pauses = dict[int, tuple[float, float]]
-"""When the request for a store's metrics last timed out, and the seconds to wait, by store ID."""
+Pauses = dict[int, _Load]
+"""What a command has learned about the stores, by store ID."""
 
 
 class Applications:
     """Watches the stores' counts of requests for a sign of an application; it is thread-safe.
 
     A request to one store counts for all, because its writes wait for the followers too. The phases
-    of a command have their own connections and instances, and share the `pauses`.
+    of a command have their own connections and instances, and share the `loads`.
+
+    A caller waits only for the first metrics of its own store, so a hung store delays no other.
     """
 
-    def __init__(self, pauses: Pauses | None = None) -> None:
-        self._stores: dict[int, _Watched] = {}
-        self._pauses = {} if pauses is None else pauses
-        self._seen_at = -math.inf
+    def __init__(self, loads: Pauses | None = None) -> None:
+        self._loads = {} if loads is None else loads
+        self._services: dict[int, Services] = {}
+        self._lock = threading.Lock()
 
     def cores_of(self, store_id: int, services: Services) -> float:
         """Return the number of cores that a store may use; assume few until it tells."""
-        store = self._stores.setdefault(store_id, _Watched(store_id, services))
-        if store.cores is None:
-            store.services = services
-            with store.lock:
-                self._read_if_due(store)
-        return store.cores or _FEWEST_CORES
+        return self._watch(store_id, services).cores
 
-    def are_absent(self, store_id: int, services: Services) -> bool:
-        """Return whether this store and all earlier ones are known to be idle.
+    def are_absent(self, store_id: int, services: Services) -> bool | None:
+        """Return whether this store and all earlier ones are idle, or None if it is too early.
 
-        Its metrics are read if they are due, and so are the oldest, because their store may get no
-        more requests from us.
+        Its metrics are requested if they are due, and so are the oldest, because their store may
+        get no more requests from us.
         """
-        own = self._stores.setdefault(store_id, _Watched(store_id, services))
-        own.services, stores = services, [*self._stores.values()]
-        with own.lock:
-            self._read_if_due(own)
-        if (oldest := min(stores, key=lambda e: e.read_at)).lock.acquire(blocking=False):
-            try:
-                self._read_if_due(oldest)
-            finally:
-                oldest.lock.release()
-        quiet_at = self._seen_at + _QUIET_SECONDS
-        return all(each.read_at >= max(each.unknown_until, quiet_at) for each in stores)
+        self._watch(store_id, services)
+        loads = {each: self._loads[each] for each in [*self._services]}
+        if free := [each for each, load in loads.items() if not load.is_asked]:
+            self._ask_if_due(min(free, key=lambda each: loads[each].read_at))
+        quiet_at, late_at = self._quiet_at(), time.monotonic() - _LATE_SECONDS
+        for load in loads.values():
+            is_late = load.is_asked and load.asked_at <= late_at
+            if is_late or load.counts is None or load.read_at < quiet_at:
+                return False
+        return all(load.read_at >= load.unknown_until for load in loads.values()) or None
 
-    def _read_if_due(self, store: _Watched) -> None:
-        now, before = time.monotonic(), store.count
-        is_settled = before is None or now < self._seen_at + _QUIET_SECONDS
-        watch_seconds = max(_WATCH_SECONDS, len(self._stores) / _MOST_READS_PER_SECOND)
-        late_at, pause = self._pauses.get(store.store_id, (-math.inf, 0.0))
-        due_at = store.read_at + max(watch_seconds, _QUIET_SECONDS * is_settled)
-        if now >= max(due_at, late_at + pause) and (before is None or now >= store.unknown_until):
-            metrics = _metrics_of(store.services)
-            longer = min(max(_FIRST_PAUSE, 2 * pause), _LONGEST_PAUSE)
-            self._pauses[store.store_id] = time.monotonic(), longer if metrics is None else 0.0
-            store.count = _application_requests(metrics or "")
-            if metrics:
-                store.cores = _cores_in(metrics)
-            if store.count is None:
-                store.unknown_until = math.inf
-            elif before is None:
-                store.unknown_until = now + _FIRST_QUIET_SECONDS
-            elif store.count != before:
-                self._seen_at = time.monotonic()
-            store.read_at = time.monotonic()
+    def _quiet_at(self) -> float:
+        return max(load.application_at for load in [*self._loads.values()]) + _QUIET_SECONDS
+
+    def _watch(self, store_id: int, services: Services) -> _Load:
+        load = self._loads.get(store_id) or self._loads.setdefault(store_id, _Load())
+        self._services[store_id] = services
+        self._ask_if_due(store_id)
+        load.was_tried.wait(load.asked_at + _LATE_SECONDS - time.monotonic())
+        return load
+
+    def _ask_if_due(self, store_id: int) -> None:
+        load, now = self._loads[store_id], time.monotonic()
+        is_settled = load.counts is None or now < self._quiet_at()
+        watch_seconds = max(_WATCH_SECONDS, len(self._services) / _MOST_READS_PER_SECOND)
+        pause = max(watch_seconds, _QUIET_SECONDS * is_settled)
+        with self._lock:
+            if load.is_asked or now < load.read_at + pause:
+                return
+            load.asked_at, load.is_asked = now, True
+        rpc = self._services[store_id].debug.GetMetrics
+        call = rpc.future(GetMetricsRequest(), timeout=_OPEN_SECONDS)
+        call.add_done_callback(partial(_end_request, load))
+
+
+def _end_request(load: _Load, call: Any) -> None:
+    """Note the end of a request for metrics. The end of a phase cancels its open requests."""
+    code = call.code().name
+    if code == "CANCELLED":
+        load.is_asked = time.monotonic() >= load.asked_at + _LATE_SECONDS
+    else:
+        load.note(call.result().prometheus if code == "OK" else "")
+        load.is_asked = code == "DEADLINE_EXCEEDED"
+    load.was_tried.set()
 
 
 class StorePace:
-    """Hands out the slots of one store that has `cores`; it is thread-safe."""
+    """Hands out the slots of one store that has `cores`; it is thread-safe.
+
+    While `is_idle` is None, the store gets one core of two or more, so that a short job need not
+    wait for the answer.
+    """
 
     def __init__(self, pacing: Pacing, cores: float) -> None:
         self._pacing, self.cores = pacing, cores
-        self.is_idle = self._has_waited = False
-        self._news, self._rests_until = threading.Condition(), [0.0] * MOST_SLOTS
+        self.is_idle: bool | None = False
+        self._news, self._has_waited = threading.Condition(), False
+        self._last = [(-math.inf, 0.0, Work())] * MOST_SLOTS
         self._taken: set[int] = set()
 
     @property
@@ -162,9 +215,11 @@ class StorePace:
     def _cores(self) -> float:
         pacing, cores = self._pacing, self.cores
         budget = pacing.core_share * cores
-        if pacing.idle_share and self.is_idle and not self._has_waited:
-            return max(budget, pacing.idle_share * cores, min(1.0, cores / 2))
-        return budget
+        if not pacing.idle_share or self.is_idle is False or self._has_waited:
+            return budget
+        if self.is_idle is None:
+            return max(budget, min(1.0, cores / 2))
+        return max(budget, pacing.idle_share * cores, min(2.0, cores))
 
     @contextmanager
     def turn(self, wait: Callable[[float], None]) -> Iterator[Work]:
@@ -177,61 +232,52 @@ class StorePace:
             while len(self._taken) >= (slots := self.slots):  # It changes without the lock.
                 self._news.wait()
             free = set(range(slots)) - self._taken
-            self._taken.add(slot := min(free, key=self._rests_until.__getitem__))
+            self._taken.add(slot := min(free, key=self._rest_of))
         try:
-            while (rest := self._rests_until[slot] - time.monotonic()) > 0:
+            while (rest := self._rest_of(slot)) > 0:
                 wait(rest)
             wait(0.0)
-            work, sent_at = Work(), time.monotonic()
+            work, sent_at, used = Work(), time.monotonic(), time.process_time()
             try:
                 yield work
             finally:
-                took = time.monotonic() - sent_at
+                # The other threads have held the GIL at most for as long as they have run.
+                own = min(_MOST_OWN_SECONDS, time.process_time() - used)
+                self._last[slot] = sent_at, max(0.0, time.monotonic() - sent_at - own), work
                 if work.seconds is not None:
-                    self._has_waited = _has_waited(took, work)
-                self._rests_until[slot] = sent_at + self.period(took, work)
+                    self._has_waited = work.has_waited
         finally:
             with self._news:
                 self._taken.remove(slot)
                 self._news.notify(MOST_SLOTS)
 
+    def _rest_of(self, slot: int) -> float:
+        """Return the seconds that a slot must still rest, by what is now known about the store."""
+        sent_at, took, work = self._last[slot]
+        return sent_at + self.period(took, work) - time.monotonic()
+
     def period(self, took: float, work: Work) -> float:
         """Return the seconds from the start of a request that `took` so long to the slot's next.
 
-        A store that lets requests wait gets only the budget of the smallest store.
+        TiKV's own times count if it reports them. A store that lets requests wait gets only the
+        budget of the smallest store.
         """
         budget, limit = self._cores, self._pacing.limit
-        if _has_waited(took, work):
+        if work.has_waited:
             budget = min(budget, self._pacing.core_share * _FEWEST_CORES)
         slots = max(self.slots, len(self._taken))  # Some may remain from an idle time.
-        for_cores = took * slots / budget if budget else 0.0
+        seconds = took if work.seconds is None else work.seconds + work.queued_seconds
+        for_cores = seconds * slots / budget if budget else 0.0
         return max(took, for_cores, slots * work.size / limit if limit else 0.0)
 
 
-def _has_waited(took: float, work: Work) -> bool:
-    return work.seconds is not None and took > _BUSY_RATIO * work.seconds + _NETWORK_SECONDS
-
-
-def _cores_in(metrics: str) -> float:
-    found = _CORES.search(metrics)
-    return max(1.0, float(found[1])) if found else _FEWEST_CORES
-
-
-def _application_requests(metrics: str) -> float | None:
-    """Return the number of requests that are not known to be background work, or None."""
-    if not (counts := _REQUESTS.findall(metrics)):
+def _counts_in(metrics: str) -> _Counts | None:
+    """Return the counts in a store's metrics, or None if it does not count requests by source."""
+    if not (sources := _REQUESTS.findall(metrics)):
         return None
-    own = [count for source, count in counts if not _BACKGROUND.match(source)]
-    return sum(map(float, own + _BULK_WORK.findall(metrics)))
-
-
-def _metrics_of(services: Services) -> str | None:
-    """Return a store's metrics, None if the request has timed out, or "" after another error."""
-    import grpc
-
-    try:
-        metrics = services.debug.GetMetrics(GetMetricsRequest(), timeout=_METRICS_SECONDS)
-    except grpc.RpcError as e:
-        is_late = isinstance(e, grpc.Call) and e.code() == grpc.StatusCode.DEADLINE_EXCEEDED
-        return None if is_late else ""
-    return str(metrics.prometheus)
+    requests = [count for source, count in sources if not _BACKGROUND.match(source)]
+    storages = dict(_STORAGES.findall(metrics))
+    noops = float(storages.pop("noop", 0))
+    requests += [*_IMPORTS.findall(metrics), *storages.values()]
+    files = sum(map(float, _BACKUP_FILES.findall(metrics)))
+    return _Counts(sum(map(float, requests)), files, noops)

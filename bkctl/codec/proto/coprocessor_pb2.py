@@ -26,7 +26,7 @@ from bkctl.codec.proto import errorpb_pb2 as bkctl_dot_codec_dot_proto_dot_error
 from bkctl.codec.proto import kvrpcpb_pb2 as bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#bkctl/codec/proto/coprocessor.proto\x12\x0b\x63oprocessor\x1a\x1f\x62kctl/codec/proto/errorpb.proto\x1a\x1f\x62kctl/codec/proto/kvrpcpb.proto\"&\n\x08KeyRange\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\"\x7f\n\x07Request\x12!\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x10.kvrpcpb.Context\x12\n\n\x02tp\x18\x02 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12%\n\x06ranges\x18\x04 \x03(\x0b\x32\x15.coprocessor.KeyRange\x12\x10\n\x08start_ts\x18\x07 \x01(\x04\"\xa6\x01\n\x08Response\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12$\n\x0cregion_error\x18\x02 \x01(\x0b\x32\x0e.errorpb.Error\x12!\n\x06locked\x18\x03 \x01(\x0b\x32\x11.kvrpcpb.LockInfo\x12\x13\n\x0bother_error\x18\x04 \x01(\t\x12.\n\x0c\x65xec_details\x18\x06 \x01(\x0b\x32\x18.coprocessor.ExecDetails\";\n\x0b\x45xecDetails\x12,\n\x0btime_detail\x18\x01 \x01(\x0b\x32\x17.coprocessor.TimeDetail\"*\n\nTimeDetail\x12\x1c\n\x14process_wall_time_ms\x18\x02 \x01(\x04\"\x86\x01\n\x10\x43hecksumResponse\x12\x15\n\x08\x63hecksum\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\ttotal_kvs\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x18\n\x0btotal_bytes\x18\x03 \x01(\x04H\x02\x88\x01\x01\x42\x0b\n\t_checksumB\x0c\n\n_total_kvsB\x0e\n\x0c_total_bytesb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n#bkctl/codec/proto/coprocessor.proto\x12\x0b\x63oprocessor\x1a\x1f\x62kctl/codec/proto/errorpb.proto\x1a\x1f\x62kctl/codec/proto/kvrpcpb.proto\"&\n\x08KeyRange\x12\r\n\x05start\x18\x01 \x01(\x0c\x12\x0b\n\x03\x65nd\x18\x02 \x01(\x0c\"\x7f\n\x07Request\x12!\n\x07\x63ontext\x18\x01 \x01(\x0b\x32\x10.kvrpcpb.Context\x12\n\n\x02tp\x18\x02 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\x12%\n\x06ranges\x18\x04 \x03(\x0b\x32\x15.coprocessor.KeyRange\x12\x10\n\x08start_ts\x18\x07 \x01(\x04\"\xdb\x01\n\x08Response\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12$\n\x0cregion_error\x18\x02 \x01(\x0b\x32\x0e.errorpb.Error\x12!\n\x06locked\x18\x03 \x01(\x0b\x32\x11.kvrpcpb.LockInfo\x12\x13\n\x0bother_error\x18\x04 \x01(\t\x12.\n\x0c\x65xec_details\x18\x06 \x01(\x0b\x32\x18.coprocessor.ExecDetails\x12\x33\n\x0f\x65xec_details_v2\x18\x0b \x01(\x0b\x32\x1a.coprocessor.ExecDetailsV2\";\n\x0b\x45xecDetails\x12,\n\x0btime_detail\x18\x01 \x01(\x0b\x32\x17.coprocessor.TimeDetail\"E\n\nTimeDetail\x12\x19\n\x11wait_wall_time_ms\x18\x01 \x01(\x04\x12\x1c\n\x14process_wall_time_ms\x18\x02 \x01(\x04\"B\n\rExecDetailsV2\x12\x31\n\x0etime_detail_v2\x18\x04 \x01(\x0b\x32\x19.coprocessor.TimeDetailV2\"4\n\x0cTimeDetailV2\x12$\n\x1cprocess_suspend_wall_time_ns\x18\x03 \x01(\x04\"\x86\x01\n\x10\x43hecksumResponse\x12\x15\n\x08\x63hecksum\x18\x01 \x01(\x04H\x00\x88\x01\x01\x12\x16\n\ttotal_kvs\x18\x02 \x01(\x04H\x01\x88\x01\x01\x12\x18\n\x0btotal_bytes\x18\x03 \x01(\x04H\x02\x88\x01\x01\x42\x0b\n\t_checksumB\x0c\n\n_total_kvsB\x0e\n\x0c_total_bytesb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,11 +38,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REQUEST']._serialized_start=158
   _globals['_REQUEST']._serialized_end=285
   _globals['_RESPONSE']._serialized_start=288
-  _globals['_RESPONSE']._serialized_end=454
-  _globals['_EXECDETAILS']._serialized_start=456
-  _globals['_EXECDETAILS']._serialized_end=515
-  _globals['_TIMEDETAIL']._serialized_start=517
-  _globals['_TIMEDETAIL']._serialized_end=559
-  _globals['_CHECKSUMRESPONSE']._serialized_start=562
-  _globals['_CHECKSUMRESPONSE']._serialized_end=696
+  _globals['_RESPONSE']._serialized_end=507
+  _globals['_EXECDETAILS']._serialized_start=509
+  _globals['_EXECDETAILS']._serialized_end=568
+  _globals['_TIMEDETAIL']._serialized_start=570
+  _globals['_TIMEDETAIL']._serialized_end=639
+  _globals['_EXECDETAILSV2']._serialized_start=641
+  _globals['_EXECDETAILSV2']._serialized_end=707
+  _globals['_TIMEDETAILV2']._serialized_start=709
+  _globals['_TIMEDETAILV2']._serialized_end=761
+  _globals['_CHECKSUMRESPONSE']._serialized_start=764
+  _globals['_CHECKSUMRESPONSE']._serialized_end=898
 # @@protoc_insertion_point(module_scope)
