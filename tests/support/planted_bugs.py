@@ -109,6 +109,31 @@ RARE_BUGS = {
         f"{_EMITS}; is_emitted &= {_SPARED} | (not self._start_ts)",
     ),
 }
+_SHIFT = (
+    "import bkctl.mvcc.format.version_batch as batch; "
+    "keys = batch.with_timestamps(keys, batch.decode_timestamps(keys) {})"
+)
+_WRITE_KEYS = "self._write.write(entries.keys, entries.values)"
+_WRITE_SHIFTED = f"keys = entries.keys; {_SHIFT}; self._write.write(keys, entries.values)"
+_PICKED, _ENCODES = "is_long = lengths < 0", "pieces = self._table.add(keys, values)"
+_ENCODE_SHIFTED = f"{_SHIFT} if 'write' in self.path.name else keys; {_ENCODES}"
+_EARLY, _LATE = "- (1 << 40)", "+ (1 << 40)"
+# These change only commit timestamps, which no checksum of TiKV covers.
+TIMESTAMP_BUGS = {
+    "picked early": (
+        "mvcc/scan/visible_versions.py",
+        _PICKED,
+        f"{_PICKED}; {_SHIFT.format(_EARLY)}",
+    ),
+    "written early": (
+        "source/worker/sst_pair_writer.py",
+        _WRITE_KEYS,
+        _WRITE_SHIFTED.format(_EARLY),
+    ),
+    "written late": ("source/worker/sst_pair_writer.py", _WRITE_KEYS, _WRITE_SHIFTED.format(_LATE)),
+    "encoded early": ("sst/write/writer.py", _ENCODES, _ENCODE_SHIFTED.format(_EARLY)),
+    "encoded off by one": ("sst/write/writer.py", _ENCODES, _ENCODE_SHIFTED.format("+ 1")),
+}
 _RAISES = "raise IndexError('planted')"
 _OPENS, _COUNTS = "database = self._database\n", "self._records += records"
 RAISING_BUGS = {
@@ -131,7 +156,7 @@ SourceFileLoader.get_code = get_code
 
 def plant(bug: str, folder: Path) -> dict[str, str]:
     """Return the environment variables that give a Python process and its children the bug."""
-    name, old, new = (BUGS | RARE_BUGS | RAISING_BUGS)[bug]
+    name, old, new = (BUGS | RARE_BUGS | TIMESTAMP_BUGS | RAISING_BUGS)[bug]
     path = Path(bkctl.__file__).parent / name
     assert path.read_text().count(old) == 1, f"{name} no longer has the text of this bug"
     folder.mkdir(parents=True, exist_ok=True)

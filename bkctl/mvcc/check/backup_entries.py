@@ -27,7 +27,12 @@ from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.entries.entry_batch import account_long
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_data_key
-from bkctl.mvcc.format.version_batch import VersionKeys, WriteRecords, with_timestamps
+from bkctl.mvcc.format.version_batch import (
+    VersionKeys,
+    WriteRecords,
+    add_timestamps,
+    with_timestamps,
+)
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.mvcc.scan.raw_scan import RawLayout, Tails, account_raw
 from bkctl.store.datadir.store_ident import API_V1, API_V2
@@ -78,7 +83,8 @@ class EntryChecker(ABC):
     find the invalid records.
 
     `accounting` holds the count, size and checksum of the valid records. `references` summarizes
-    the default CF keys that these records refer to or contain.
+    the default CF keys that these records refer to or contain. `commit_sum` is the sum of their
+    commit timestamps, if they may be backdated.
     """
 
     def __init__(self, bounds: EntryBounds) -> None:
@@ -88,6 +94,7 @@ class EntryChecker(ABC):
         self._problems = 0
         self.accounting = Accounting()
         self.references = References()
+        self.commit_sum = 0
 
     def check(self, keys: ByteStrings, values: ByteStrings) -> list[EntryProblem]:
         """Validate a batch of backup file records, and return a problem for each invalid record.
@@ -128,6 +135,12 @@ class EntryChecker(ABC):
             self.references.add(default_keys)
         self._user_key = keys[count - 1][:-TS_SIZE]
 
+    def _add_commits(self, read: VersionKeys, start_ts: int, end_ts: int) -> bool:
+        """Update `commit_sum`, and return whether the versions lie in a time range."""
+        if self._bounds.has_backdated:
+            self.commit_sum = add_timestamps(self.commit_sum, read.strings)
+        return start_ts < int(read.commit_ts.min()) and int(read.commit_ts.max()) <= end_ts
+
     @abstractmethod
     def _check_batch(
         self, keys: ByteStrings, values: ByteStrings, counted: Accounting
@@ -148,8 +161,7 @@ class WriteChecker(EntryChecker):
         read = _read_keys(keys, self._user_key)
         bounds = self._bounds
         commit_ts = read.commit_ts
-        outside = (commit_ts <= np.uint64(bounds.start_ts)) | (commit_ts > np.uint64(bounds.end_ts))
-        if outside.any():
+        if not self._add_commits(read, bounds.start_ts, bounds.end_ts):
             raise CorruptionError(
                 f"the write record has commit_ts {int(commit_ts[0])}, outside ({bounds.start_ts}, "
                 f"{bounds.end_ts}], the backup's time range"
@@ -228,9 +240,10 @@ class RawChecker(EntryChecker):
 
     def _check_versions(self, read: VersionKeys, values: ByteStrings) -> None:
         bounds, ts = self._bounds, read.commit_ts
+        # Pairs that br has converted from API V1 have the timestamp 1.
+        start_ts = 0 if bounds.has_backdated else bounds.start_ts
         # br records no timestamp for RawKV backups.
-        latest = np.uint64(bounds.end_ts or MAX_TS)
-        if ((ts > latest) | (ts <= np.uint64(bounds.start_ts))).any():
+        if not self._add_commits(read, start_ts, bounds.end_ts or MAX_TS):
             raise CorruptionError(
                 f"the RawKV record has timestamp {int(ts[0])}, outside ({bounds.start_ts}, "
                 f"{bounds.end_ts}], the backup's time range"

@@ -11,7 +11,8 @@ from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 class EntryBounds(Struct, frozen=True):
     """The key range and the time range that all records of one backup file must lie in.
 
-    The keys are raw user keys, and the timestamps are TSOs.
+    The keys are raw user keys, and the timestamps are TSOs. With `has_backdated`, the file
+    is part of an incremental backup, but its versions may be of any age.
     """
 
     raw_start_key: bytes
@@ -19,6 +20,7 @@ class EntryBounds(Struct, frozen=True):
     start_ts: int
     end_ts: int
     is_raw: bool = False
+    has_backdated: bool = False
 
     def lower(self) -> bytes:
         """Return the range's inclusive start as TiKV stores it: encoded, with the `z` prefix."""

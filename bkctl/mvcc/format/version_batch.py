@@ -59,6 +59,11 @@ def decode_timestamps(keys: ByteStrings) -> U64:
     return ~keys.words(-TS_SIZE, ">")
 
 
+def add_timestamps(total: int, keys: ByteStrings) -> int:
+    """Return the sum of `total` and the timestamps of versioned keys, modulo 2**64."""
+    return (total + int(decode_timestamps(keys).sum())) & MAX_TS
+
+
 def with_timestamps(keys: ByteStrings, timestamps: U64) -> ByteStrings:
     """Return a copy of versioned keys with their timestamps replaced."""
     if pads_well(keys):

@@ -53,7 +53,9 @@ _MANY = 10_000
 
 
 ANY_TIME = 1
-"""The start version of a file that has all differences from the base backup, of any age."""
+"""The start version of a file that may have versions from before its backup's time range."""
+COMMIT_SUM = "bkctl.commit.sum"
+"""The table property in which such a file has the sum of its commit timestamps, since 0.24.0."""
 
 
 class BackupFile(Struct, frozen=True):

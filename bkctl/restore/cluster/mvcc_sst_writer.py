@@ -187,7 +187,8 @@ class _FamilyWriter:
     def finish(self) -> RecordFile | None:
         if self._sst is None:
             return None
-        done = self._sst.finish(self._properties.finish(), sync=False)
+        self._sst.noted.update(self._properties.finish())
+        done = self._sst.finish(sync=False)
         append_iv(done.path, done.cipher_iv)
         self._sst = None
         return self._file

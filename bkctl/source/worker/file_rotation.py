@@ -14,6 +14,8 @@ The gaps between such files contain no TiDB keys.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from bkctl.codec.strings import ByteStrings
@@ -24,6 +26,7 @@ from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.process import heartbeat
 from bkctl.regions.plan import BackupRange
+from bkctl.source.worker.commit_times import CommitTimes, Span
 from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.sst_pair_writer import BackupWriter
 from bkctl.source.worker.uploader import PendingFile, Saver
@@ -34,10 +37,13 @@ class RangeFiles:
     """A writer that stores the MVCC entries of one key range in a series of backup SST files.
 
     It starts new files at the size limit and, for br, at each table or index. Call `finish` or
-    `abandon` to close it.
+    `abandon` to close it. `compared` has the keys that may have backdated versions.
     """
 
-    def __init__(self, task: ScanTask, saver: Saver, backup_range: BackupRange) -> None:
+    def __init__(
+        self, task: ScanTask, saver: Saver, backup_range: BackupRange, compared: Sequence[Span]
+    ) -> None:
+        self._times = CommitTimes(task, backup_range, compared)
         self._task, self._saver, self._range = task, saver, backup_range
         self._start, self._end = backup_range.raw_start_key, backup_range.raw_end_key
         self._part: TablePart | None = None
@@ -66,6 +72,7 @@ class RangeFiles:
 
         `long_values` supplies the values that are stored in the default CF.
         """
+        self._times.expect(each.keys for each in batch.segments)
         if self._writer.need_split_keys():
             self._cut_full(batch.first_key)
         if not self._task.by_table:
@@ -152,4 +159,4 @@ class RangeFiles:
         self._files += self._writer.save(end_key)
 
     def _begin(self, start_key: bytes) -> BackupWriter:
-        return BackupWriter(self._task, self._saver, self._range, start_key)
+        return BackupWriter(self._task, self._saver, self._range, start_key, self._times)

@@ -18,6 +18,7 @@ from bkctl.mvcc.scan.changed_scan import ChangedRawScanner
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.read.chain_records import ChainScan
+from bkctl.source.worker.commit_times import CommitTimes
 from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.sst_pair_writer import RawWriter
 from bkctl.source.worker.uploader import PendingFile, Saver
@@ -61,24 +62,27 @@ def backup_raw(
     Raise CorruptionError, StorageError, or any error of `advance`.
     """
     scanner: RawScanner | ChangedRawScanner = _scanner(task, brange, database)
+    bounds = brange.data_start_key, brange.data_end_key
     if brange.is_compared:
-        bounds = brange.data_start_key, brange.data_end_key
         base = scan_base(task.family, *bounds)
         scanner = ChangedRawScanner(database, task.family, *bounds, task.raw_layout, base)
     is_plain = has_plain_keys(task.is_raw, task.api_version)
     limit = min(PLAIN_FILE_SIZE, task.sst.max_size) if is_plain else None
-    writer = RawWriter(task, saver, brange, brange.raw_start_key)
+    times = None if is_plain else CommitTimes(task, brange, [bounds] if brange.is_compared else [])
+    writer = RawWriter(task, saver, brange, brange.raw_start_key, times)
     files: list[PendingFile] = []
     kvs = plain_bytes = 0
     try:
         while (batch := scanner.scan_batch()) is not None:
             advance(kvs + writer.total_kvs, plain_bytes + writer.total_bytes)
+            if times is not None:
+                times.expect([batch[0]])
             for keys, values in _pieces(*batch, limit):
                 if limit is not None and writer.total_bytes >= limit:
                     cut = keys[0][1:]
                     kvs, plain_bytes = kvs + writer.total_kvs, plain_bytes + writer.total_bytes
                     files += writer.save(cut)
-                    writer = RawWriter(task, saver, brange, cut)
+                    writer = RawWriter(task, saver, brange, cut, times)
                 writer.write(keys, values)
         return [*files, *writer.save(brange.raw_end_key)], scanner.newest_ts
     except BaseException as e:

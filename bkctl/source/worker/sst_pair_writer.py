@@ -15,17 +15,23 @@ from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.entries.entry_batch import EntrySegment, account_long
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.mvcc.format.keys import TS_SIZE, decode_data_key
+from bkctl.mvcc.format.version_batch import add_timestamps
 from bkctl.mvcc.scan.raw_scan import account_raw
 from bkctl.regions.plan import BackupRange
-from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, open_end
+from bkctl.repository.backupmeta.meta import ANY_TIME, COMMIT_SUM, BackupFile, open_end
 from bkctl.repository.backupmeta.names import backup_file_name
+from bkctl.source.worker.commit_times import CommitTimes
 from bkctl.source.worker.messages import ScanTask
 from bkctl.source.worker.uploader import PendingFile, Saver
 from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 
 class FamilyFile:
-    """A backup SST file for one column family, created when its first record is written."""
+    """A backup SST file for one column family, created when its first record is written.
+
+    `times` checks the commit timestamps, if the keys have any. `start_ts` is the start of the
+    file's time range, which becomes `ANY_TIME` with the first backdated version.
+    """
 
     def __init__(
         self,
@@ -35,12 +41,12 @@ class FamilyFile:
         raw_start_key: bytes,
         unix_ms: int,
         cf: str,
+        times: CommitTimes | None = None,
     ) -> None:
         self._task, self._saver, self._cf = task, saver, cf
         self._start_key, self._has_plain_keys = raw_start_key, brange.is_raw
-        self._start_ts = 0 if brange.takes_all else task.start_ts
-        if brange.is_compared:
-            self._start_ts = ANY_TIME
+        self.start_ts = 0 if brange.takes_all else task.start_ts
+        self._times, self._commit_sum = times, 0
         region, store_id = brange.region, task.store_id(brange.store_index)
         self._name = backup_file_name(
             store_id,
@@ -68,6 +74,11 @@ class FamilyFile:
                 has_free_core=task.has_free_core,
                 is_tagged=task.cipher is not None,
             )
+        if self._times is not None:
+            if self._times.check(keys):
+                self.start_ts = ANY_TIME
+            if self.start_ts:
+                self._commit_sum = add_timestamps(self._commit_sum, keys)
         self._sst.write_columns(keys, values)
 
     def bounded(self, end_key: bytes) -> bytes:
@@ -90,6 +101,8 @@ class FamilyFile:
         if self._sst is None:
             return []
         sst, self._sst = self._sst, None
+        if self._times is not None and self.start_ts == ANY_TIME:
+            sst.noted[COMMIT_SUM] = self._commit_sum.to_bytes(8, "big")
 
         def describe(finished: FinishedSst) -> BackupFile:
             return BackupFile(
@@ -97,7 +110,7 @@ class FamilyFile:
                 sha256=finished.sha256,
                 start_key=self._start_key,
                 end_key=end_key,
-                start_version=self._start_ts,
+                start_version=self.start_ts,
                 end_version=self._task.end_ts,
                 crc64xor=self.accounting.crc64xor,
                 total_kvs=self.accounting.total_kvs,
@@ -122,11 +135,16 @@ class BackupWriter:
     """A writer of one write CF and one default CF backup file, from `raw_start_key` on."""
 
     def __init__(
-        self, task: ScanTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
+        self,
+        task: ScanTask,
+        saver: Saver,
+        brange: BackupRange,
+        raw_start_key: bytes,
+        times: CommitTimes,
     ) -> None:
         unix_ms = time.time_ns() // 1_000_000
         self._limit = task.sst.max_size
-        self._write = FamilyFile(task, saver, brange, raw_start_key, unix_ms, "write")
+        self._write = FamilyFile(task, saver, brange, raw_start_key, unix_ms, "write", times)
         self._default = FamilyFile(task, saver, brange, raw_start_key, unix_ms, "default")
 
     @property
@@ -176,6 +194,7 @@ class BackupWriter:
         """Save both files as covering the keys from the start key to `end_key` (raw user keys)."""
         # The write CF has all keys, and br requires the same end key for both files.
         end_key = self._write.bounded(end_key)
+        self._default.start_ts = self._write.start_ts
         return [*self._default.save(end_key), *self._write.save(end_key)]
 
     def abandon(self) -> None:
@@ -188,10 +207,15 @@ class RawWriter:
     """A writer of a RawKV range's records to one SST file."""
 
     def __init__(
-        self, task: ScanTask, saver: Saver, brange: BackupRange, raw_start_key: bytes
+        self,
+        task: ScanTask,
+        saver: Saver,
+        brange: BackupRange,
+        raw_start_key: bytes,
+        times: CommitTimes | None,
     ) -> None:
         unix_ms = time.time_ns() // 1_000_000
-        self._file = FamilyFile(task, saver, brange, raw_start_key, unix_ms, task.family)
+        self._file = FamilyFile(task, saver, brange, raw_start_key, unix_ms, task.family, times)
         self._api_version = task.api_version
         if brange.is_raw:
             self._file.content = ContentHash(task.content_key)

@@ -28,6 +28,7 @@ from bkctl.mvcc.entries.key_digest import SegmentBudget, SegmentSums
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.mvcc.scan.changed_scan import ChainRead, ChangedScanner, EarlierBackups, Recorder
 from bkctl.mvcc.scan.changed_segments import Segment, Segments, decode_segments, encode_segments
+from bkctl.mvcc.scan.changed_values import ChainRecordSource
 from bkctl.mvcc.scan.lock_bypass import Bypass
 from bkctl.mvcc.scan.lock_resolution import Decider
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
@@ -44,6 +45,7 @@ from bkctl.source.consumer import (
     StoredRangeConsumer,
 )
 from bkctl.source.worker import raw_range as raw_ranges
+from bkctl.source.worker.commit_times import Span
 from bkctl.source.worker.file_rotation import RangeFiles
 from bkctl.source.worker.key_lists import StoredKeyLists
 from bkctl.source.worker.messages import Omitted, ScanTask
@@ -236,9 +238,13 @@ class Ranges:
     ) -> tuple[list[PendingFile], Sequence[DecidedLock]]:
         """Check a range's locks, and write its visible versions; return the files and the locks."""
         task, brange = scan.task, scan.brange
+        compared: list[Span] = []
         if brange.is_compared:
             scanner: EntryScanner = self._changed_scanner(
-                brange, recorder, lambda: scan.advance(output.total_kvs, output.total_bytes)
+                brange,
+                recorder,
+                compared,
+                lambda: scan.advance(output.total_kvs, output.total_bytes),
             )
         else:
             scanner = self._scanner(place, place + 1, scan.database)
@@ -249,7 +255,7 @@ class Ranges:
             scanner.sieve = sieve = ValueSieve(
                 scan.database, brange.data_end_key, task.most_omitted
             )
-        output = _open_output(scan)
+        output = _open_output(scan, compared)
         files = self._fill(output, scanner, brange, recorder, scan.advance)
         if sieve is not None:
             self.omitted = Omitted(tuple(sieve.lost), sieve.rest, sieve.rest_count)
@@ -258,15 +264,27 @@ class Ranges:
         return files, locks
 
     def _changed_scanner(
-        self, brange: BackupRange, recorder: Recorder, report_progress: Callable[[], None]
+        self,
+        brange: BackupRange,
+        recorder: Recorder,
+        compared: list[Span],
+        report_progress: Callable[[], None],
     ) -> ChangedScanner:
-        """Return a scanner of the versions in which a range differs from the base backups."""
+        """Return a scanner of the versions in which a range differs from the base backups.
+
+        The keys that it compares with their files are added to `compared`.
+        """
         task, bounds = self._task, (brange.data_start_key, brange.data_end_key)
         base, earlier = self._open_base(), decode_segments(brange.content, *bounds)
         base.close()  # The previous range's files would only take up memory.
+
+        def scan_chain(lower: bytes, upper: bytes) -> ChainRecordSource:
+            compared.append((lower, upper))
+            return base.chain.scan(lower, upper)
+
         return ChangedScanner(
             recorder,
-            base.chain,
+            replace(base.chain, scan=scan_chain),
             tuple(replace(e, files=None) if task.reads_all else e for e in earlier.segments),
             brange.data_end_key,
             report_progress,
@@ -386,7 +404,7 @@ def _is_next(brange: BackupRange, other: BackupRange) -> bool:
     )
 
 
-def _open_output(scan: RangeScan) -> RangeOutput:
+def _open_output(scan: RangeScan, compared: Sequence[Span] = ()) -> RangeOutput:
     if scan.task.consumer is None:
-        return RangeFiles(scan.task, scan.saver, scan.brange)
+        return RangeFiles(scan.task, scan.saver, scan.brange, compared)
     return scan.task.consumer.begin_range(scan)

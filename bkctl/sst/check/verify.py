@@ -19,18 +19,22 @@ from bkctl.sst.check.validation import USER_KEY_FORMAT, BlockRecords, SstCheck
 from bkctl.sst.format.corruption import Damage, DamageList
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.format.footer import FOOTER_SIZE
+from bkctl.sst.format.properties import TableProperties
 from bkctl.sst.read.reader import SstReader
 
 
 def verify_sst(
-    reader: SstSource, name: str, on_records: Callable[[BlockRecords], None] = lambda records: None
+    reader: SstSource,
+    name: str,
+    on_records: Callable[[BlockRecords], None] = lambda records: None,
+    on_properties: Callable[[TableProperties], None] = lambda properties: None,
 ) -> list[Damage]:
     """Read an entire SST file and return all corruption found; the list is empty if it is valid.
 
     `on_records` receives the records of the valid data blocks, in batches and in file order.
     Corrupt blocks are skipped. Other exceptions from `reader`, and those from `on_records`,
     propagate. Range deletions, deletions and merge operands, which live stores have, count as
-    corruption because a backup has none.
+    corruption because a backup has none. `on_properties` is called last, if all blocks are valid.
     """
     damages = DamageList(name)
     try:
@@ -56,4 +60,5 @@ def verify_sst(
             )
         for offset, what in check.gaps:
             damages.add(offset, what)
+        on_properties(sst.properties)
     return damages.all()

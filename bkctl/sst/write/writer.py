@@ -9,10 +9,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -114,7 +113,10 @@ class FinishedSst(Struct, frozen=True):
 
 
 class SstWriter:
-    """Writes records in ascending key order to a new file at `path`."""
+    """Writes records in ascending key order to a new file at `path`.
+
+    `noted` has table properties for `finish` to add.
+    """
 
     def __init__(
         self,
@@ -135,6 +137,7 @@ class SstWriter:
         - `is_tagged`: whether to authenticate the encrypted file, as a repository's files must be.
         """
         self.path = path
+        self.noted: dict[str, bytes] = {}
         self._grown, self._has_free_core = grown, has_free_core
         self._hash = hashlib.sha256()
         self._size = 0
@@ -181,15 +184,14 @@ class SstWriter:
             raise CorruptionError(f"{self.path.name}: {key_order_error}") from None
         self._append(pieces)
 
-    def finish(
-        self, noted: Mapping[str, bytes] = MappingProxyType({}), *, sync: bool = True
-    ) -> FinishedSst:
-        """Complete and close the SST file, adding the table properties `noted`.
+    def finish(self, *, sync: bool = True) -> FinishedSst:
+        """Complete and close the SST file.
 
         Without `sync`, the file is not flushed to stable storage. Raise StorageError on I/O errors,
         and CorruptionError if the buffered keys do not ascend.
         """
         self._wait()
+        noted = self.noted
         tags = self._tags.take_first() if self._tags else b""
         try:
             pieces = self._table.finish({**noted, _TAGS_PROPERTY: tags} if tags else noted)

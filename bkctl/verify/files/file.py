@@ -22,10 +22,11 @@ from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
-from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.backupmeta.meta import ANY_TIME, COMMIT_SUM, BackupFile
 from bkctl.sst.check.validation import BlockRecords
 from bkctl.sst.check.verify import verify_sst
 from bkctl.sst.format.corruption import DamageList
+from bkctl.sst.format.properties import TableProperties
 from bkctl.storage.base import (
     NotFoundError,
     RandomReader,
@@ -167,12 +168,16 @@ class PairCheck:
             )
             return
         problems = DamageList(file.name)
-        damages = verify_sst(reader, file.name, partial(self._check_batch, checker, problems))
+        found: list[TableProperties] = []
+        on_records = partial(self._check_batch, checker, problems)
+        damages = verify_sst(reader, file.name, on_records, found.append)
         damages += problems.all()
         self.findings += [Finding(file.name, damage.offset, damage.what) for damage in damages]
         self._references[file.cf] = checker.references
         if not damages:
             self._check_counts(file, checker.accounting)
+            if found[0].user_u64(COMMIT_SUM) not in (None, checker.commit_sum):
+                self._add_finding(file, "was written with wrong commit timestamps")
 
     def _check_batch(
         self, checker: EntryChecker, problems: DamageList, records: BlockRecords
@@ -192,6 +197,7 @@ class PairCheck:
             file.start_version,
             file.end_version,
             has_plain_keys(self._is_raw, self._api_version),
+            has_backdated=file.start_version == ANY_TIME,
         )
         if self._is_raw:
             return RawChecker(bounds, self._api_version)
