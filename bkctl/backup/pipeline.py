@@ -71,7 +71,7 @@ from bkctl.source.recovery_point import (
     with_store_states,
 )
 from bkctl.source.results import RunResult
-from bkctl.source.stores import Attempts, StoreSource, opened_stores
+from bkctl.source.stores import Attempts, StoreSource, caching_logs, opened_stores
 from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.storage.counted import counted_storage
@@ -146,9 +146,9 @@ def take_backup(
         request, select_keys=key_selector(request.tables, request.read_window)
     )
     pace = PaceNotes()
-    return _run_steps(
-        request, RunContext(executor, Listeners(listener, pace), is_cancelled, notify), pace
-    )
+    context = RunContext(executor, Listeners(listener, pace), is_cancelled, notify)
+    with caching_logs(request, context) as sharing:
+        return _run_steps(sharing, context, pace)
 
 
 def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> Report:

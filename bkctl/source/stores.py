@@ -12,16 +12,19 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
+from bkctl.codec.cipher import random_cipher
 from bkctl.errors import LowSpaceError, ReaderLostError
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.process.folders import PrivateFolder
 from bkctl.raft.salvaged_stores import SalvagedStores, open_salvaged_stores
 from bkctl.source.cluster_time import check_cluster_time
 from bkctl.source.consistent_end import ending_by, limit_of
-from bkctl.source.dispatch.local_executor import check_store
+from bkctl.source.dispatch.local_executor import LocalExecutor, check_store
 from bkctl.source.dispatch.lost_readers import LostReaders
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.plan.build_plan import CheckedPlan, plan_reads
@@ -36,6 +39,7 @@ from bkctl.source.scan.renewal import (
     have_released,
     require_gc_held,
 )
+from bkctl.store.datadir.log_cache import CACHE_PREFIX, LogCache
 from bkctl.store.open_store import SourceOptions
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 
@@ -181,6 +185,27 @@ def holding_gc(request: SourceRequest) -> Iterator[int]:
         yield hold.reserve((request.scope.start_ts, request.scope.end_ts))
 
 
+@contextlib.contextmanager
+def log_cache(work_dir: Path | None, *, is_local: bool) -> Iterator[LogCache]:
+    """Yield a cache with which a stopped store's logs are read only once during the block.
+
+    Unless the stores are local, each host supplies the directory.
+    """
+    with PrivateFolder(CACHE_PREFIX, work_dir) if is_local else contextlib.nullcontext() as folder:
+        yield LogCache(folder, random_cipher())
+
+
+@contextlib.contextmanager
+def caching_logs(request: _Request, context: RunContext) -> Iterator[_Request]:
+    """Yield `request` with a log cache if it has several stores, which damage makes it reopen."""
+    if not request.others or request.source.cache is not None:
+        yield request
+        return
+    is_local = isinstance(context.executor, LocalExecutor)
+    with log_cache(request.source.work_dir, is_local=is_local) as cache:
+        yield request.with_cache(cache)
+
+
 class Attempts:
     """Opens a command's stores, and decides whether the command starts again after a failure.
 
@@ -250,13 +275,14 @@ def opened_stores(
     `prepare` can be repeated, as `Attempts` describes. The caller's block is not.
     """
     attempts = Attempts(context)
-    while True:
-        with attempts.retrying(), contextlib.ExitStack() as stack:
-            prepared = prepare(stack.enter_context(attempts.open_stores(request)))
-            held = stack.pop_all()
-            break
-    with held:
-        yield prepared
+    with caching_logs(request, context) as sharing:
+        while True:
+            with attempts.retrying(), contextlib.ExitStack() as stack:
+                prepared = prepare(stack.enter_context(attempts.open_stores(sharing)))
+                held = stack.pop_all()
+                break
+        with held:
+            yield prepared
 
 
 def open_salvaged(

@@ -22,6 +22,7 @@ from bkctl.store.datadir.column_families import require_families
 from bkctl.store.datadir.damage import REBUILD_OPTIONS
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import StoreLayout, locate
+from bkctl.store.datadir.log_cache import LogCache
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import (
@@ -95,7 +96,8 @@ class Replayer:
         """
 
     def pinned(self, view: StoreSnapshot) -> None:
-        """Do nothing; this hook is called once the store snapshot has been created."""
+        """Take over an earlier replay, if any; this hook is called once the snapshot is made."""
+        view.resume("")
 
     def has_work(self, view: StoreSnapshot) -> bool:
         """Return whether the store snapshot `view` has a write-ahead log that must be replayed."""
@@ -160,6 +162,7 @@ class SourceOptions(Struct, frozen=True):
     - `jobs`: how many processes may read the WAL of a stopped store.
     - `prover`: supplies the `proof` before each snapshot, with which the Raft log is not read.
     - `lacks_raft_log`: whether the Raft log that the store names belongs to another store.
+    - `cache`: where a command that opens a stopped store repeatedly keeps its work on the logs.
     """
 
     path: Path
@@ -181,6 +184,7 @@ class SourceOptions(Struct, frozen=True):
     prover: Prover | None = None
     proof: Proof | None = None
     lacks_raft_log: bool = False
+    cache: LogCache | None = None
 
     @property
     def can_use_proof(self) -> bool:
@@ -523,6 +527,7 @@ def _pinned(
             read_limit=options.read_limit,
             priority=options.priority,
             jobs=options.jobs,
+            cache=options.cache,
             on_prepared=replayer.prepared,
             on_captured=replayer.captured,
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bkctl.store.db.database import Database
+from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
 from tests.store.logged import FAMILIES, State
 
@@ -19,7 +19,7 @@ def held(path: Path, *, point_in_time: bool = False, wal_dir: Path | None = None
 def in_view(db_dir: Path, path: Path) -> State:
     """Return all records in `db_dir`, a snapshot of the store at `path`, by CF and key."""
     state: State = {}
-    database = Database(db_dir, path)
+    database = open_database(db_dir, path)
     for family in FAMILIES:
         scan = database.scan(family, b"", b"\xff")
         while records := scan.take(1024):

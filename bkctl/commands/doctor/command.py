@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.security import Tls
     from bkctl.source.model.replica_check import ReplicaCheck
+    from bkctl.store.datadir.log_cache import LogCache
     from bkctl.store.open_store import SourceOptions
 
 HELP = """\
@@ -92,6 +93,7 @@ class Hosts(Struct, frozen=True):
         self,
         stores: Sequence[SourceOptions],
         executor: TopologyExecutor,
+        cache: LogCache,
         is_cancelled: Callable[[], bool],
     ) -> list[StoreCheck]:
         """Check all stores for damage at once, each on its host.
@@ -101,7 +103,9 @@ class Hosts(Struct, frozen=True):
         from bkctl.doctor.store_check import StoreCheck, check_store
 
         with phase("checking the files of the stores"):
-            found = executor.on_each_store(check_store, stores[0], is_cancelled)
+            found = executor.on_each_store(
+                check_store, replace(stores[0], cache=cache), is_cancelled
+            )
         return [
             replace(found[store.path], options=store)
             if store.path in found
@@ -294,6 +298,7 @@ def _examine(
     from bkctl.doctor.store_check import check_store
     from bkctl.doctor.trial import Trial, run_trial
     from bkctl.source.model.context import RunContext
+    from bkctl.source.stores import log_cache
     from bkctl.source.workers import backup_workers
     from bkctl.ui.progress.listeners import make_listener
 
@@ -317,7 +322,7 @@ def _examine(
         with workers as executor:
             context = RunContext(executor, listener, stop.is_asked)
             same = rescue.stores, rescue.allows_minority, rescue.compares_replicas
-            request = replace(request, replicas=compared.get(same))
+            request = replace(request, replicas=compared.get(same)).with_cache(cache)
             trial = run_trial(request, context, scans=not rescue.plans_only)
             compared[same] = trial.replicas
             return trial
@@ -325,17 +330,18 @@ def _examine(
     def check_here(store: SourceOptions) -> StoreCheck:
         notify(work := Routine(f"checking the files of {store.path}"))
         with phase(work):
-            found = check_store(store, stop.is_asked)
+            found = check_store(replace(store, cache=cache), stop.is_asked)
         if stop.is_asked():
             raise CancelledError(stop.signum)
-        return found
+        return replace(found, options=store)
 
     started = contextlib.nullcontext() if remote is None else remote_workers(remote.cluster)
-    with started as on_hosts, stop_on_signal() as stop:
+    keeping = log_cache(stores[0].work_dir, is_local=remote is None)
+    with started as on_hosts, stop_on_signal() as stop, keeping as cache:
         if remote is None or on_hosts is None:
             checks = [check_here(store) for store in stores]
         else:
             notify(Routine("checking the files of all stores on their hosts"))
-            checks = remote.check(stores, on_hosts, stop.is_asked)
+            checks = remote.check(stores, on_hosts, cache, stop.is_asked)
         diagnosis = diagnose(checks, try_out)
         return diagnosis, find_restart(diagnosis, try_out)

@@ -9,9 +9,11 @@ ApplyLog. Those in parentheses are used only for a rescue or a comparison of rep
     ReadAhead  start reading Raft Engine's files in the background
     (LoseLog)  instead of PinLog: the store has no Raft log
     (NoteGap)  read the Regions' states from before a gap in the WAL
+    (RecallGap) instead of NoteGap: an earlier snapshot has filled the gap
     (NeedsLog) replay the WAL, and return whether the store ever applied a Raft entry
     ReadLog    replay the WAL and read the Raft log; on request, return the StoreIdent and then
                the status of each Region, in batches
+    (SettleGap) flush the writes that have filled the gap, for later snapshots
     (TellDamage) return the damage to the Raft log, and the keys that a WAL gap still affects
     (TellEnds, LendEntries, BorrowEntries)  exchange entries with other stores;
                ReadLog then follows again
@@ -32,12 +34,12 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StoreReadError
-from bkctl.keys import KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process import heartbeat, priority
 from bkctl.process.files.reads import is_file
 from bkctl.process.folders import temp_file_errors
@@ -58,13 +60,15 @@ from bkctl.raft.raft_apply.requests import (
     ReadLog,
     ReadLogAhead,
     ReadRecords,
+    RecallGap,
     RenewPin,
+    SettleGap,
     TellDamage,
     TellEnds,
 )
 from bkctl.raft.raft_apply.rescued_log import LogDoubts, return_unusable_entries
-from bkctl.raft.raft_apply.stored_replicas import Replicas
-from bkctl.raft.raft_apply.wal_refill import Refill, applied_indexes
+from bkctl.raft.raft_apply.stored_replicas import APPLY_START, RAFT, STATE_END, Replicas
+from bkctl.raft.raft_apply.wal_refill import FilledGap, Refill, applied_indexes, replicas_in
 from bkctl.raft.raft_log.borrowed import BorrowedLog
 from bkctl.raft.raft_log.excerpt import ExcerptLog, LogEnd, excerpts_of, log_ends
 from bkctl.raft.raft_log.locate import EnginePlace
@@ -85,9 +89,10 @@ _BATCH = 1024
 _COPY_BYTES = 64 << 20
 
 
-_Preparation = PinLog | RenewPin | ReadLogAhead | LoseLog | NoteGap
+_Preparation = PinLog | RenewPin | ReadLogAhead | LoseLog | NoteGap | RecallGap
 _Loan = TellEnds | LendEntries | BorrowEntries
-_Request = _Preparation | _Loan | NeedsLog | ReadRecords | ReadLog | TellDamage | ApplyLog | Finish
+_Reading = NeedsLog | ReadRecords | ReadLog | SettleGap | TellDamage
+_Request = _Preparation | _Loan | _Reading | ApplyLog | Finish
 
 
 class _PinnedLog(Struct, frozen=True):
@@ -111,7 +116,7 @@ class ApplyHandler:
         self._ends: Mapping[int, LogEnd] = {}
         self._lent: RaftLog | None = None
         self._borrowed: dict[str, ExcerptLog] = {}
-        self._before_gap: dict[bytes, bytes] | None = None
+        self._gap: dict[bytes, bytes] | FilledGap | None = None
         self._kv: KvStore | None = None
         self._read: _OpenLog | None = None
         self._at_rest: AtRest | None = None
@@ -138,11 +143,15 @@ class ApplyHandler:
                 heartbeat.result_of(self._reading_ahead)
             kv = self._open(request)
             if self._read is None:
-                self._read = _OpenLog(request, kv, self._pinned, self._before_gap)
+                self._read = _OpenLog(request, kv, self._pinned, self._gap)
             self._read.borrow(list(self._borrowed.values()))
             if request.reports_replicas:
                 yield self._read.ident
                 yield from _in_batches(self._read.survey())
+        elif isinstance(request, SettleGap):
+            assert self._read is not None
+            self._read.kv.flush()
+            yield msgpack.encode(self._read.filled)
         elif isinstance(request, TellDamage):
             assert self._read is not None
             yield self._read.log_damage
@@ -163,6 +172,8 @@ class ApplyHandler:
             self._renew_pin(request.pin)
         elif isinstance(request, ReadLogAhead):
             self._read_ahead(request.pin)
+        elif isinstance(request, RecallGap):
+            self._gap = msgpack.decode(request.note, type=FilledGap | None)
         elif isinstance(request, LoseLog):
             self._at_rest = _open_keys(request.at_rest)
             damage = (
@@ -175,7 +186,7 @@ class ApplyHandler:
 
             # Without the records, the gap is not filled, and all keys stay uncertain.
             with contextlib.suppress(CorruptionError):
-                self._before_gap = records_before(request.folder, request.source, request.start)
+                self._gap = records_before(request.folder, request.source, request.start)
 
     def _loan(self, request: _Loan) -> Iterator[Any]:
         assert self._read is not None
@@ -238,6 +249,7 @@ class ApplyHandler:
                 at_rest=at_rest,
                 reads=LogReads(request.reads),
                 is_early=request.is_early,
+                cache=request.cache,
             )
         except (CorruptionError, SourceError, StoreReadError) as e:
             if not request.salvages:
@@ -264,11 +276,8 @@ def _open_keys(place: AtRestPlace | None) -> AtRest | None:
 class _OpenLog:
     """An open Raft log and the KV store to apply it to.
 
-    `unfilled` has the key ranges that a gap in the WAL still affects, or is None if no attempt was
-    made to fill one.
-
     A gap is a part of the WAL that was lost to corruption. It is filled by applying Raft entries
-    again.
+    again. `gap` has the Region records from before it, or says how it was filled.
     """
 
     def __init__(
@@ -276,17 +285,21 @@ class _OpenLog:
         request: ReadLog,
         kv: KvStore,
         pinned: _PinnedLog,
-        before_gap: Mapping[bytes, bytes] | None,
+        gap: Mapping[bytes, bytes] | FilledGap | None,
     ) -> None:
         self.kv = kv
         self._find_sst = functools.partial(_find_sst, request.imports)
         self.ident = _ident(self.kv, request)
         self._doubts: LogDoubts | None = None
-        self.unfilled: KeySet | None = None
+        self.filled: FilledGap | None = None
         replicas = self._surveyed = self._replicas()
-        keep_from = self._applied = replicas.applied
-        if before_gap is not None:
-            keep_from = applied_indexes(before_gap)
+        keep_from = replicas.applied
+        if isinstance(gap, FilledGap):
+            replicas = replicas_in(gap.records, self.ident.store_id)
+            self.filled, keep_from = gap, gap.keep_from
+        elif gap is not None:
+            keep_from = applied_indexes(gap)
+        self._applied = replicas.applied
         if request.salvages:
             salvaged = pinned.salvage(keep_from)
             self._log = salvaged.log
@@ -297,9 +310,18 @@ class _OpenLog:
             self._log = pinned.files.read(keep_from, terms)
         _check_same_store(self._log, self.ident, request.source)
         self._locate = find_log_position if self._doubts is None else self._doubts.position
-        if before_gap is not None and self._doubts is not None:
+        if isinstance(gap, Mapping) and self._doubts is not None:
+            records = dict(kv.records(RAFT, APPLY_START, STATE_END))
             refill = Refill(kv, self.ident.store_id, self._log, self._doubts, self._find_sst)
-            self.unfilled = refill.run(before_gap)
+            unfilled = [(each.start_key, each.end_key) for each in refill.run(gap).ranges]
+            self.filled = FilledGap(keep_from, records, unfilled)
+
+    @property
+    def unfilled(self) -> KeySet | None:
+        """The keys that a gap in the WAL still affects, or None without an attempt to fill one."""
+        if self.filled is None:
+            return None
+        return KeySet.of(KeyRange(*each) for each in self.filled.unfilled)
 
     def borrow(self, others: Sequence[RaftLog]) -> None:
         """Add newer entries from other stores' Raft logs; call this before applying any entry."""

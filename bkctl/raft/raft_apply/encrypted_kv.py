@@ -90,8 +90,11 @@ class EncryptedKv:
         yield from _overlaid(self._stored_records(family, start_key, end_key), over)
 
     def finish(self) -> None:
-        self._flush_buffer()
+        self.flush()
         self._database.close()
+
+    def flush(self) -> None:
+        self._flush_buffer()
         added = {
             name: key for name, key in self._files.keys.items() if (name, key) not in self._before
         }

@@ -34,5 +34,8 @@ class KvStore(Protocol):
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key-value pairs in `[start_key, end_key)`, in key order."""
 
+    def flush(self) -> None:
+        """Persist all writes so far."""
+
     def finish(self) -> None:
         """Persist all writes and close the store."""

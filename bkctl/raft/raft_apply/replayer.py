@@ -27,7 +27,9 @@ from bkctl.raft.raft_apply.requests import (
     ReadLog,
     ReadLogAhead,
     ReadRecords,
+    RecallGap,
     RenewPin,
+    SettleGap,
     TellDamage,
     TellEnds,
 )
@@ -75,6 +77,7 @@ class RaftReplayer(Replayer):
         self._pin: PinLog | None = None
         self._damage = DamageLog()
         self._gap: WalGap | None = None
+        self._view: StoreSnapshot | None = None
         self._may_be_lost = False
         self._log_damage = ""
         self._proof = options.proof
@@ -125,12 +128,16 @@ class RaftReplayer(Replayer):
             # Without the applied indexes, it is unknown which entries the KV store already has.
             self.place, self._pin, self._may_be_lost = None, None, False
         self._may_be_lost &= "raft" in view.state.families
+        self._view = view
+        note = view.resume(repr((self.place, self._options.store_id)))
         if self.place is None:
             return
         if self._pin is None:
             self._pin_log(self.place, view, is_early=False)
         self._gap = next((each for each in view.damage.uncertain if isinstance(each, WalGap)), None)
-        if self._gap is not None:
+        if self._gap is not None and note is not None:
+            self._ask(RecallGap(note))
+        elif self._gap is not None:
             self._ask(NoteGap(view.db_dir, self._source, self._gap.start))
 
     def _pin_log(
@@ -145,6 +152,7 @@ class RaftReplayer(Replayer):
             self._at_rest,
             options.salvages,
             view.reads,
+            cache=view.cache,
         )
         self._ask(replace(self._pin, is_early=is_early))
 
@@ -190,6 +198,7 @@ class RaftReplayer(Replayer):
             self.finish()
         elif has_wal:
             flush_logs(folder, self._source, self._is_cancelled)
+            self._keep_replay()
         return False
 
     def has_work(self, view: StoreSnapshot) -> bool:
@@ -265,12 +274,18 @@ class RaftReplayer(Replayer):
 
     def _read(self, *, reports_replicas: bool) -> list[Any]:
         replies = self._ask(self._read_request(reports_replicas=reports_replicas))
+        self._keep_replay()
         if self._options.salvages:
             self._log_damage, unfilled = self._ask(TellDamage())
             if self._gap is not None and unfilled is not None:
                 self._narrow_gap(self._gap, unfilled)
                 self._gap = None
         return replies
+
+    def _keep_replay(self) -> None:
+        """Keep the replayed WAL for the command's later snapshots, before any entry is applied."""
+        if self._view is not None and self._view.can_keep_replay:
+            self._view.keep_replay(b"" if self._gap is None else self._ask(SettleGap())[0])
 
     def _read_request(self, *, reports_replicas: bool) -> ReadLog:
         imports, options = self._data_dir / "import", self._options

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace
+from bkctl.store.datadir.log_cache import LogCache
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.read_policy import UNRESTRICTED, PolicyReader
 
@@ -32,6 +33,7 @@ class PinLog(Struct, frozen=True):
     - `salvages`: whether a log that cannot be opened counts as lost instead of failing.
     - `reads`: the restrictions on reading the store.
     - `is_early`: whether RenewPin will follow.
+    - `cache`: where the scan of a stopped store's log is kept for the command's later snapshots.
     """
 
     place: EnginePlace | RocksPlace
@@ -42,6 +44,7 @@ class PinLog(Struct, frozen=True):
     salvages: bool = False
     reads: PolicyReader = UNRESTRICTED
     is_early: bool = False
+    cache: LogCache | None = None
 
     @property
     def path(self) -> Path:
@@ -102,6 +105,19 @@ class NoteGap(Struct, frozen=True):
     folder: Path
     source: Path
     start: GapStart
+
+
+class RecallGap(Struct, frozen=True):
+    """A request that replaces NoteGap if an earlier snapshot has filled the gap in the WAL.
+
+    `note` is that snapshot's reply to SettleGap.
+    """
+
+    note: bytes
+
+
+class SettleGap(Struct, frozen=True):
+    """A request to flush the writes that have filled a gap in the WAL, and to reply with a note."""
 
 
 class ReadRecords(Struct, frozen=True):

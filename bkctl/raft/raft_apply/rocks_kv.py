@@ -162,12 +162,19 @@ class RocksKv:
                     one = keys.slice(row, row + 1), stored.slice(row, row + 1)
                     yield keys[row], blobs.resolve(*one)[0]
 
-    def finish(self) -> None:
-        """Flush all writes to SST files, and close the database."""
+    def flush(self) -> None:
+        """Flush all writes to SST files."""
         self._write()
         try:
             for name in self.families:
                 self._family(name).flush(True)
+        except Exception as e:  # rocksdict raises nothing narrower
+            raise self._error(e) from None
+
+    def finish(self) -> None:
+        """Flush all writes to SST files, and close the database."""
+        self.flush()
+        try:
             self._handles.clear()
             self._db.close()
         except Exception as e:  # rocksdict raises nothing narrower

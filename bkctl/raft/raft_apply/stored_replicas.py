@@ -24,7 +24,7 @@ RAFT = "raft"
 APPLY_START, APPLY_END = b"\x01\x02", b"\x01\x03"
 """The key range of all RaftApplyState records."""
 
-_STATE_START, _STATE_END = APPLY_END, b"\x01\x04"
+_STATE_START, STATE_END = APPLY_END, b"\x01\x04"
 _APPLY_SUFFIX, _STATE_SUFFIX = b"\x03", b"\x01"
 _KEY_SIZE = 11
 
@@ -63,7 +63,7 @@ class Replicas:
             state = _parse_apply_state(region_id, value)
             self.applied[region_id] = state.applied_index
             self.applied_terms[region_id] = _applied_term(state)
-        self._ids = {r for r, _ in self._records(_STATE_START, _STATE_END, _STATE_SUFFIX)}
+        self._ids = {r for r, _ in self._records(_STATE_START, STATE_END, _STATE_SUFFIX)}
         self._created_by_split: dict[int, Replica] = {}
         self._fresh: list[Replica] = []
 
@@ -71,7 +71,7 @@ class Replicas:
         """Yield the replicas recorded in the KV store by Region ID, loading one at a time."""
         applied = self._records(APPLY_START, APPLY_END, _APPLY_SUFFIX)
         region_id, apply_state = next(applied, (0, b""))
-        for own_id, state in self._records(_STATE_START, _STATE_END, _STATE_SUFFIX):
+        for own_id, state in self._records(_STATE_START, STATE_END, _STATE_SUFFIX):
             while region_id and region_id < own_id:
                 region_id, apply_state = next(applied, (0, b""))
             yield self._replica(own_id, state, apply_state if region_id == own_id else None)

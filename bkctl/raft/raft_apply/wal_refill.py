@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from msgspec import Struct
+
 from bkctl.errors import CorruptionError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.raft.raft_apply.apply import Applier, ApplyProgress
@@ -31,9 +33,27 @@ from bkctl.regions.local_state import region_state_key
 from bkctl.store.datadir.damage import ALL_DATA, DATA_START, region_data_keys
 
 
+class FilledGap(Struct, frozen=True):
+    """What reading the Raft log needs to know about a gap in the WAL that was already filled.
+
+    - `keep_from`: the applied Raft index before the gap, by Region ID.
+    - `records`: the records of the `raft` column family just before the gap was filled.
+    - `unfilled`: the start and end keys of the ranges that may still lack writes.
+    """
+
+    keep_from: dict[int, int]
+    records: dict[bytes, bytes]
+    unfilled: list[tuple[bytes, bytes]]
+
+
+def replicas_in(records: Mapping[bytes, bytes], store_id: int) -> Replicas:
+    """Return the replicas that records of the `raft` column family describe."""
+    return Replicas(_RewoundKv(records), store_id)
+
+
 def applied_indexes(records: Mapping[bytes, bytes]) -> dict[int, int]:
     """Return the applied Raft index by Region ID from records of the `raft` column family."""
-    return Replicas(_RewoundKv(records), 0).applied
+    return replicas_in(records, 0).applied
 
 
 class Refill:
@@ -185,6 +205,9 @@ class _RewoundKv:
         keys = self._records.keys() & {start_key} if is_single else self._records
         found = sorted(key for key in keys if start_key <= key < end_key)
         return iter([(key, self._records[key]) for key in found])
+
+    def flush(self) -> None:
+        """Do nothing, because the real store is flushed by its owner."""
 
     def finish(self) -> None:
         """Do nothing, because the real store is finished by its owner."""

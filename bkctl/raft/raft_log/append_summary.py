@@ -14,7 +14,7 @@ only appended and the Region is not cleaned.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
 
@@ -26,6 +26,7 @@ from bkctl.raft.raft_log.item_rows import COUNT, KIND, PLACE, REGION, STATE, Ite
 _STEP_ROWS = 200_000
 # If more rows than this remain, they are set aside, so that the work stays linear.
 _MAX_ROWS = 400_000
+_ROW_SIZE = 8 * (PLACE + 1)
 
 
 class AppendSummary:
@@ -69,6 +70,20 @@ class AppendSummary:
         self._reduce()
         for part in (*self._settled, *self._parts):
             yield from part.items()
+
+    def packed(self) -> list[tuple[bytes, bytes]]:
+        """Return the items in the form that `add_packed` takes."""
+        self._reduce()
+        parts = (*self._settled, *self._parts)
+        return [(each.columns.tobytes(), each.strings.tobytes()) for each in parts]
+
+    def add_packed(self, packed: Iterable[tuple[bytes, bytes]]) -> None:
+        """Add the items of another summary, which has kept all entries that this one needs."""
+        for columns, strings in packed:
+            numbers = np.frombuffer(columns, np.uint64).reshape(
+                PLACE + 1, len(columns) // _ROW_SIZE
+            )
+            self.add(ItemRows(numbers.copy(), np.frombuffer(strings, np.uint8)))
 
     def _reduce(self) -> None:
         if not self._parts:

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from msgspec import Struct
+
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.raft.raft_log.append_summary import AppendSummary
@@ -27,6 +29,7 @@ from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.needed_entries import Applied, copy_entries, drop_applied
 from bkctl.raft.raft_log.region_index import RegionTable, pack_place
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError
+from bkctl.store.datadir.log_cache import CacheEntry, LogCache
 
 _ATTEMPTS = 20
 # After this many lost files, the store is faster than the read limit, and the waits are deferred.
@@ -117,12 +120,14 @@ class PinnedRaftEngine:
         point_in_time: bool = False,
         open_file: OpenFile = PlainFile,
         reads: LogReads | None = None,
+        cache: LogCache | None = None,
     ) -> None:
         """Open the files of a Raft Engine log, so that they can be read later.
 
         `folders` are the log's directory and its spill directory, if any. If the store is running,
         the needed entries are copied to the directory `copy_to`. With `point_in_time`, corruption
         in the newest file is treated as the end of the log. `reads` is what `open_file` reads with.
+        A stopped store's scan of the append files is shared through `cache`.
 
         Raise SourceError if the files are unreadable, and CorruptionError if there are none.
         """
@@ -130,7 +135,7 @@ class PinnedRaftEngine:
         self._copy_to, self._point_in_time = copy_to, point_in_time
         self._copy: LogFile | None = None
         self._reads = reads or LogReads()
-        self._appended = _AppendScan()
+        self._appended, self._cache = _AppendScan(), cache
         # The offset at which the snapshot ends in the newest file of each queue.
         self._written: dict[FileId, int] = {}
         self._pin()
@@ -160,6 +165,8 @@ class PinnedRaftEngine:
 
     def read_ahead(self) -> None:
         """Scan the oldest append files now, because a running store overwrites them next."""
+        if (entry := self._cache_entry()) is not None and entry.find(_KeptScan) is not None:
+            return
         try:
             self._scan_append_queue(_ITEMS_AHEAD)
         except (CorruptionError, UnsupportedLogError):
@@ -180,6 +187,8 @@ class PinnedRaftEngine:
         With `rescues`, compacted entries that are needed and still on disk are kept, including all
         entries of the Regions that are not in `keep_from`.
         """
+        if (entry := self._cache_entry()) is not None:
+            self._scan_once(entry, keep_from)
         self._appended.narrow(keep_from)
         for attempt in range(_ATTEMPTS):
             # A running store may have compacted entries that the KV store snapshot still needs. For
@@ -201,6 +210,23 @@ class PinnedRaftEngine:
             f"{self._folders[0]}: the store overwrote its Raft log {_ATTEMPTS} times while bkctl "
             "read it; try again when the store is less busy"
         )
+
+    def _cache_entry(self) -> CacheEntry | None:
+        files = [(file.path, file.reader.fileno()) for file in self._queue(Queue.APPEND)]
+        return self._cache.entry(files, self._point_in_time) if self._cache and files else None
+
+    def _scan_once(self, entry: CacheEntry, keep_from: Mapping[int, int]) -> None:
+        """Take over an earlier scan that has the needed entries; or scan, and keep the result."""
+        if (kept := entry.find(_KeptScan)) is not None:
+            lowest = {n: min(first, keep_from.get(n, 0)) for n, first in kept.keep_from.items()}
+            if lowest == kept.keep_from:
+                self._appended.take_over(kept)
+                self._is_scanned = True
+                return
+            keep_from = lowest
+        self._appended.narrow(keep_from)
+        if self._scan_append_queue():
+            entry.save(self._appended.kept())
 
     def _pin(self) -> None:
         self._files = LogFiles(self._folders, self._open_file)
@@ -297,6 +323,14 @@ class PinnedRaftEngine:
         return RaftEngineLog(self._folders[0], tables, blocks, notes, applied, replay.cleaned)
 
 
+class _KeptScan(Struct, frozen=True):
+    """The state of a finished `_AppendScan`."""
+
+    keep_from: dict[int, int]
+    read: dict[int, tuple[int, int, int]]
+    items: list[tuple[bytes, bytes]]
+
+
 class _AppendScan:
     """A scan of the append queue that can continue in a later snapshot of the files."""
 
@@ -308,6 +342,16 @@ class _AppendScan:
         """Keep only the Raft entries from `keep_from[region_id]` on, for each listed Region."""
         self._keep_from = keep_from
         self.summary.narrow(keep_from)
+
+    def kept(self) -> _KeptScan:
+        """Return the results, for `take_over`."""
+        return _KeptScan(dict(self._keep_from), self._read, self.summary.packed())
+
+    def take_over(self, kept: _KeptScan) -> None:
+        """Replace the results with those of an earlier scan of the same files."""
+        self._keep_from, self._read = kept.keep_from, kept.read
+        self.summary = AppendSummary(kept.keep_from)
+        self.summary.add_packed(kept.items)
 
     def restart(self) -> None:
         """Discard the results, so that the scan starts again from the first file."""

@@ -18,6 +18,7 @@ from bkctl.raft.raft_log.rocksdb import PinnedRaftRocks
 from bkctl.store.datadir.layout import locate
 
 if TYPE_CHECKING:
+    from bkctl.store.datadir.log_cache import LogCache
     from bkctl.store.encryption.dictionary import AtRest
 
 
@@ -30,6 +31,7 @@ def pin_raft_log(
     at_rest: AtRest | None = None,
     reads: LogReads | None = None,
     is_early: bool = False,
+    cache: LogCache | None = None,
 ) -> PinnedRaftLog:
     """Take a snapshot of the Raft log at `place`, and return it for later reading.
 
@@ -42,6 +44,7 @@ def pin_raft_log(
     - `at_rest`: the store's encryption keys, if it is encrypted at rest.
     - `reads`: the restrictions on reading the store.
     - `is_early`: whether the caller will call `renew`.
+    - `cache`: where the scan of a stopped store's Raft Engine is kept for later snapshots.
 
     Raise SourceError for unreadable files, CorruptionError for missing or corrupt files, and
     StorageError if `folder` runs out of space.
@@ -54,6 +57,7 @@ def pin_raft_log(
             point_in_time=point_in_time,
             open_file=functools.partial(_open_file, at_rest, reads),
             reads=reads,
+            cache=cache,
         )
     layout = locate(
         place.path, place.wal_dir, None if at_rest is None else at_rest.place.master_key

@@ -28,6 +28,7 @@ from bkctl.source.dispatch.local_executor import check_store, has_store_files, l
 from bkctl.source.worker.messages import RangeJob, ScanTask
 from bkctl.storage.scratch import scratch_cipher
 from bkctl.storage.url import RELAY
+from bkctl.store.datadir.log_cache import CACHE_VARIABLE
 from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
@@ -61,6 +62,14 @@ class RemoteStoreFacts(Struct, frozen=True):
     warnings: tuple[str, ...]
 
 
+def _with_own_cache(options: SourceOptions) -> SourceOptions:
+    """Return `options` with this machine's directory for the log cache, if it has one."""
+    folder = os.environ.get(CACHE_VARIABLE)
+    if options.cache is None or not folder:
+        return structs.replace(options, cache=None)
+    return structs.replace(options, cache=structs.replace(options.cache, folder=Path(folder)))
+
+
 class WorkerStore:
     """A TiKV store that a remote agent holds open on behalf of the backup coordinator.
 
@@ -91,7 +100,7 @@ class WorkerStore:
         process. Backup jobs carry that ID to show which process holds the snapshot they refer to.
         """
         self._place = place
-        self._source = RaftSource(options, self._is_cancelled, is_led=True)
+        self._source = RaftSource(_with_own_cache(options), self._is_cancelled, is_led=True)
         self._held.callback(self._source.close)
         self._replaying = self._source.replaying()
         self._replayer = self._replaying.__enter__()
@@ -103,7 +112,7 @@ class WorkerStore:
         Call this instead of `open` and `finish`. `place` is a unique ID for this process.
         """
         self._place = place
-        self._source = open_alone(options, why, self._is_cancelled, check_store)
+        self._source = open_alone(_with_own_cache(options), why, self._is_cancelled, check_store)
         self._held.callback(self._source.close)
         return self._facts()
 
@@ -128,7 +137,7 @@ class WorkerStore:
 
         No earlier call of `open` is needed.
         """
-        return function(options, self._is_cancelled)
+        return function(_with_own_cache(options), self._is_cancelled)
 
     def log_ends(self) -> tuple[int, dict[int, LogEnd]]:
         assert self._replayer is not None

@@ -26,6 +26,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.remote.topology import protocol
 from bkctl.remote.topology.host_access import set_up_access
 from bkctl.remote.topology.protocol import LOOPBACK, Greeting, WorkerSettings
+from bkctl.store.datadir.log_cache import CACHE_VARIABLE
 
 _CLOSING_SECONDS = 5.0
 _HEARTBEAT_SECONDS = 10.0
@@ -48,6 +49,7 @@ def main(required_modules: Sequence[str]) -> int:
     work_dir = None if settings.work_dir is None else Path(settings.work_dir)
     try:
         with PrivateFolder("bkctl-worker-", work_dir) as folder:
+            os.environ[CACHE_VARIABLE] = str(folder)
             uses_tunnels = set_up_access(settings.name, settings.access, folder)
             ready = protocol.READY_WITH_TUNNELS if uses_tunnels else protocol.READY
             asyncio.run(_serve(settings, greeting.port, folder, ready))

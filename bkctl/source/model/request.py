@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from bkctl.keys import KeySet
     from bkctl.raft.stores import Stores
     from bkctl.source.gc_hold import GcHold
+    from bkctl.store.datadir.log_cache import LogCache
     from bkctl.tidb.schema.meta_reader import SchemaReader
 
 RegionMapLoader = Callable[[RegionRecordSource], tuple[RegionMap, list[SkippedRegion]]]
@@ -123,6 +124,11 @@ class SourceRequest(Struct, frozen=True, kw_only=True):
         if check is None:
             return self
         return replace(self, replicas=check, repairs=self.repairs or bool(check.differences))
+
+    def with_cache(self, cache: LogCache | None) -> Self:
+        """Return the request with stores whose snapshots share their work through `cache`."""
+        first, *others = (replace(each, cache=cache) for each in (self.source, *self.others))
+        return replace(self, source=first, others=tuple(others))
 
     def for_stores(self, stores: Stores) -> Self:
         """Return the request with lock resolution turned on if all `stores` are stopped.

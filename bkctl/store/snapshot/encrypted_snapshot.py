@@ -29,6 +29,7 @@ from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.damage import UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.log_cache import CacheEntry, LogCache
 from bkctl.store.datadir.memfd import MemoryFile, remove_memory_leftovers
 from bkctl.store.datadir.open_and_link import is_open, read_file_chunks
 from bkctl.store.datadir.snapshot_files import KEYS, OWN, take_added
@@ -38,6 +39,7 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.wal_files import OpenLog, matching_files
 from bkctl.store.format.wal_reader import read_batches
 from bkctl.store.snapshot.encrypted_writer import EncryptedWriter, log_pieces, write_encrypted
+from bkctl.store.snapshot.kept_wal import KeptWal
 from bkctl.store.snapshot.named_manifest import missing_entry_error
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.snapshot.wal_replay import FLUSH_BUFFER, LogFlusher
@@ -58,6 +60,7 @@ class EncryptedSnapshot(StoreSnapshot):
         is_cancelled: Callable[[], bool] = lambda: False,
         *,
         salvages: bool = False,
+        cache: LogCache | None = None,
         **options: Any,
     ) -> None:
         """Take a snapshot of the files of an encrypted store, in a new directory under `work_dir`.
@@ -72,9 +75,9 @@ class EncryptedSnapshot(StoreSnapshot):
         self._gives_up_files = salvages and not is_open(layout.db_dir)
         self._work_dir = work_dir
         self._in_memory: dict[Path, MemoryFile] = {}
-        self._own_cipher = random_cipher()
+        self._own_cipher = random_cipher() if cache is None else cache.cipher
         remove_memory_leftovers(work_dir)
-        super().__init__(layout, work_dir, is_cancelled, salvages=salvages, **options)
+        super().__init__(layout, work_dir, is_cancelled, salvages=salvages, cache=cache, **options)
 
     def close(self) -> None:
         super().close()
@@ -131,6 +134,13 @@ class EncryptedSnapshot(StoreSnapshot):
             self._keys[name] = FileKey(self._own_cipher, iv)
         if added:
             self._put_keys(self.db_dir, self._keys)
+
+    def _take_files(self, entry: CacheEntry, kept: KeptWal) -> None:
+        super()._take_files(entry, kept)
+        self._keys |= {name: FileKey(self._own_cipher, iv) for name, iv in kept.files.items()}
+
+    def _publish_keys(self) -> None:
+        self._put_keys(self.db_dir, self._keys)
 
     def _find_keys(self, logs: Sequence[OpenLog]) -> None:
         # The dictionary is not refreshed, because it has the entries of the captured state.

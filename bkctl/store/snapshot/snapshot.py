@@ -22,6 +22,8 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -29,13 +31,14 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from bkctl.codec.log import read_blocks
-from bkctl.errors import CancelledError, SourceError
+from bkctl.errors import CancelledError, CorruptionError, SourceError
 from bkctl.process.files.page_cache import can_read_direct, read_sparing
 from bkctl.process.files.reads import is_dir
 from bkctl.process.folders import PrivateFolder, remove_temporary, temp_file_errors
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.damage import DamageLog
 from bkctl.store.datadir.layout import StoreLayout
+from bkctl.store.datadir.log_cache import CacheEntry, LogCache, digest
 from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.read_policy import (
@@ -58,9 +61,10 @@ from bkctl.store.format.version_state import FAMILY, Lineage
 from bkctl.store.format.wal_files import OpenLog, matching_files
 from bkctl.store.snapshot.capture import Capture
 from bkctl.store.snapshot.held_files import HeldFiles
+from bkctl.store.snapshot.kept_wal import KeptWal, Replay
 from bkctl.store.snapshot.open_file import OpenFile
 from bkctl.store.snapshot.space_guard import SpaceGuard
-from bkctl.store.snapshot.wal_copies import WalCopies, WalReusedError
+from bkctl.store.snapshot.wal_copies import WalCopies, WalGap, WalReusedError
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 if TYPE_CHECKING:
@@ -85,6 +89,7 @@ class StoreSnapshot:
     - `unknown_files`: the SST files in the store that its MANIFEST never mentions.
     - `removed_files`: the SST files that a repair tool has removed from that MANIFEST.
     - `is_live`: whether another process had the store open.
+    - `cache`: the command's cache for the store's logs; None for a running store.
     - `held`, `held_blobs`: the SST and blob files that are held open.
     - `guard`: releases them if they take too much space on a running store's volume.
     """
@@ -103,6 +108,7 @@ class StoreSnapshot:
         read_limit: int | None = None,
         priority: Priority = Priority.AUTO,
         jobs: int = 1,
+        cache: LogCache | None = None,
         on_prepared: Callable[[StoreSnapshot], None] = lambda snapshot: None,
         on_captured: Callable[[StoreSnapshot], None] = lambda snapshot: None,
     ) -> None:
@@ -119,6 +125,8 @@ class StoreSnapshot:
         - `read_limit`: the bytes per second that all readers together may read, or None.
         - `priority`: the CPU and I/O priority of the processes that read the snapshot.
         - `jobs`: how many processes may read the WAL of a stopped store that has no restrictions.
+        - `cache`: where the command's snapshots share their work on a stopped store's WAL. The
+          caller must then call `resume` before it replays the WAL.
         - `on_prepared`: is called for a running store when the slow part of the capture is done, so
           that the rest takes milliseconds.
         - `on_captured`: is called at the moment that the snapshot shows, before its directory is
@@ -141,6 +149,11 @@ class StoreSnapshot:
         self.unknown_files: tuple[Path, ...] = ()
         self.is_live = is_open(layout.db_dir)
         self._logged = self._uncharged = 0
+        self.cache = None if self.is_live else cache
+        self._kept: tuple[CacheEntry, KeptWal] | None = None
+        self._base = b""
+        self._copy_late: Callable[[], object] | None = None
+        self._open_logs = contextlib.ExitStack()
         self._folder = PrivateFolder(SNAPSHOT_PREFIX, work_dir)
         self.db_dir = self._folder.path / "db"
         try:
@@ -183,6 +196,7 @@ class StoreSnapshot:
     def close(self) -> None:
         """Close the store's files and remove the snapshot directory; safe to call twice."""
         self.guard.close()
+        self._open_logs.close()
         self.held.close()
         self.held_blobs.close()
         forget_cancellation(self.folder)
@@ -268,6 +282,68 @@ class StoreSnapshot:
         yield self.db_dir
         self._read_state()
 
+    def resume(self, variant: str) -> bytes | None:
+        """Take over an earlier snapshot's replay of the WAL, and return its note; or return None.
+
+        Call this once the SST files are final. `variant` describes how a gap in the WAL is filled.
+        Without a result, the caller replays the WAL, and can then call `keep_replay`.
+        """
+        if self._kept is None:
+            return None
+        (entry, kept), copy_late, self._copy_late = self._kept, self._copy_late, None
+        with self._own_manifest() as (path, blocks):
+            base = digest(chain([b"" if kept.gap is None else variant.encode()], blocks))
+        replay = kept.replay if kept.replay and kept.replay.base == base else None
+        with self._open_logs:
+            if replay is not None:
+                self._take_files(entry, kept)
+                with temp_file_errors(self.db_dir):
+                    path.unlink()
+                    self._write_file(replay.manifest_name, [replay.manifest])
+                    self._name_manifest(self.db_dir, replay.manifest_name)
+                self._read_state()
+            elif copy_late is not None:
+                copy_late()
+                self._publish_keys()
+        self.has_wal = any(matching_files(self.db_dir, "*.log"))
+        self._kept = None if replay else (entry, replace(kept, replay=None))
+        self._base = base
+        return None if replay is None else replay.note
+
+    @property
+    def can_keep_replay(self) -> bool:
+        """Whether later snapshots can use the result of replaying this one's WAL."""
+        return self._kept is not None
+
+    def keep_replay(self, note: bytes) -> None:
+        """Keep the replayed WAL for later snapshots; nothing else may have been written yet."""
+        assert self._kept is not None
+        (entry, kept), self._kept = self._kept, None
+        unreplayed = {each.name for each in self.state.live_files}
+        self._load_added_keys()
+        self._read_state()
+        with self._own_manifest() as (path, blocks):
+            replay = Replay(self._base, path.name, b"".join(blocks), note)
+        added = (each.name for each in self.state.live_files if each.name not in unreplayed)
+        self._save(entry, replace(kept, replay=replay), added)
+
+    def _save(self, entry: CacheEntry, kept: KeptWal, ssts: Iterable[str] = ()) -> None:
+        """Save `kept` with the snapshot's own files `ssts` and its unreplayed WAL copies."""
+        with temp_file_errors(self.db_dir):
+            logs = [e.name for e in matching_files(self.db_dir, "*.log") if e.stat().st_size]
+        files = {e: self._keys[e].iv if e in self._keys else b"" for e in (*ssts, *logs)}
+        entry.save(replace(kept, files=files), (self.db_dir / name for name in files))
+
+    def _take_files(self, entry: CacheEntry, kept: KeptWal) -> None:
+        """Add the files that an earlier snapshot has kept."""
+        entry.link_into(self.db_dir, kept.files)
+
+    def _load_added_keys(self) -> None:
+        """Load the keys of files that another process added; a no-op for an unencrypted store."""
+
+    def _publish_keys(self) -> None:
+        """Make the files' keys known to other processes; a no-op for an unencrypted store."""
+
     @contextlib.contextmanager
     def _own_manifest(self) -> Iterator[tuple[Path, Iterator[bytes]]]:
         """Open the snapshot's MANIFEST; yield its path and an iterator over its contents."""
@@ -347,7 +423,8 @@ class StoreSnapshot:
         capture = Capture(
             layout, self.held, self.held_blobs, self._read, rescue, point_in_time=point_in_time
         )
-        with contextlib.closing(capture):
+        with contextlib.ExitStack() as stack:
+            stack.callback(capture.close)
             if self.is_live:
                 capture.run(self._is_cancelled, is_live=True)
                 on_prepared(self)
@@ -365,6 +442,8 @@ class StoreSnapshot:
                     "times while bkctl was copying its recycled WAL; try again when it is less "
                     "busy"
                 )
+            if self._copy_late is not None:
+                self._open_logs = stack.pop_all()
         if layout.recycles_wal:
             self.guard.start()
             on_captured(self)
@@ -413,9 +492,11 @@ class StoreSnapshot:
             check=self._stop_if_released,
             is_cancelled=self._is_cancelled,
         )
-        damage = self.damage if self._salvages else None
-        self._logged = copies.copy(
-            capture.logs, files, capture.wal_dir, damage, point_in_time=self._point_in_time
+        self._add_wal(
+            capture,
+            partial(
+                copies.copy, capture.logs, files, capture.wal_dir, point_in_time=self._point_in_time
+            ),
         )
         if self._layout.recycles_wal and capture.has_unlogged_changes():
             raise WalReusedError
@@ -428,6 +509,32 @@ class StoreSnapshot:
             self._write_file(self.manifest.name, without_history(versions))
             self._name_manifest(self.db_dir, self.manifest.name)
         self._stop_if_released()
+
+    def _add_wal(self, capture: Capture, copy: Callable[[DamageLog | None], int]) -> None:
+        """Add the WAL's writes with `copy`, unless an earlier snapshot has kept them."""
+        damage = self.damage if self._salvages else None
+        if self.cache is None or not capture.logs:
+            self._logged = copy(damage)
+            return
+        may_cut = self._point_in_time and not self._salvages
+        entry = self.cache.entry(
+            ((log.path, log.descriptor) for log in capture.logs),
+            (self.manifest, digest(without_history(capture.manifest.versions)), may_cut),
+        )
+        if (kept := entry.find(KeptWal)) is None:
+            logged = copy(damage)
+            gap = next((each for each in self.damage.uncertain if isinstance(each, WalGap)), None)
+            self._save(entry, kept := KeptWal(logged, gap, {}))
+        else:
+            if kept.gap is not None:
+                if damage is None:
+                    raise CorruptionError(kept.gap.refusal)
+                damage.uncertain.append(kept.gap)
+            if kept.replay is None:
+                self._take_files(entry, kept)
+            else:  # Repairs of the SST files can still make that replay unusable.
+                self._copy_late = partial(copy, damage and DamageLog())
+        self._logged, self._kept = kept.logged, (entry, kept)
 
     def _stop_if_released(self) -> None:
         if self.guard.release is not None:

@@ -56,11 +56,12 @@ class WalGap(UncertainKeys, frozen=True, kw_only=True):
     """A finding that a corrupt WAL has lost writes, so that any key may be outdated.
 
     The WAL is known to be complete up to `start`. `cause` describes only the corruption, without
-    its effect on the data.
+    its effect on the data. `refusal` is the error of opening the store without salvaging it.
     """
 
     cause: str
     start: GapStart
+    refusal: str = ""
 
 
 class WalCopies:
@@ -136,7 +137,7 @@ class WalCopies:
             cause = without_advice(e)
             if not Path(cause.partition(": ")[0]).parent.name:  # only the file is named
                 cause = f"{self._layout.db_dir}: {cause}"
-            return self._salvage(logs, files, cause, damage)
+            return self._salvage(logs, files, cause, damage, str(e))
         ends = {log.number: each.next for log, each in zip(logs, found, strict=True)}
         return self._keep({number: ends[number] for number in taken})
 
@@ -151,7 +152,12 @@ class WalCopies:
         return self._salvage((), (), cause, damage)
 
     def _salvage(
-        self, logs: Sequence[OpenLog], files: Sequence[OpenFile], cause: str, damage: DamageLog
+        self,
+        logs: Sequence[OpenLog],
+        files: Sequence[OpenFile],
+        cause: str,
+        damage: DamageLog,
+        refusal: str = "",
     ) -> int:
         """Copy all valid batches of a corrupt WAL, and record the gap in `damage`.
 
@@ -166,7 +172,9 @@ class WalCopies:
             self._state,
         )
         why = f"{cause}; the writes in the damaged part of the WAL are missing"
-        damage.uncertain.append(WalGap(why, has_lost_writes=True, cause=cause, start=start))
+        damage.uncertain.append(
+            WalGap(why, has_lost_writes=True, cause=cause, start=start, refusal=refusal)
+        )
         self._keep({})
         self._copied = self._checked = 0
         ends: dict[int, int | None] = dict.fromkeys(log.number for log in logs)
