@@ -61,7 +61,8 @@ class KeySet(Struct, frozen=True):
         return smaller - (smaller - larger)
 
     def __contains__(self, raw_key: bytes) -> bool:
-        return self.has(KeyRange(raw_key, raw_key + b"\0"))
+        after = bisect_right(self.ranges, raw_key, key=_range_start)
+        return after > 0 and (not (end := self.ranges[after - 1].end_key) or raw_key < end)
 
     @property
     def span(self) -> KeyRange:
