@@ -165,7 +165,7 @@ class PinnedRaftEngine:
 
     def read_ahead(self) -> None:
         """Scan the oldest append files now, because a running store overwrites them next."""
-        if (entry := self._cache_entry()) is not None and entry.find(_KeptScan) is not None:
+        if (entry := self.cache_entry()) is not None and entry.find(_KeptScan) is not None:
             return
         try:
             self._scan_append_queue(_ITEMS_AHEAD)
@@ -187,7 +187,7 @@ class PinnedRaftEngine:
         With `rescues`, compacted entries that are needed and still on disk are kept, including all
         entries of the Regions that are not in `keep_from`.
         """
-        if (entry := self._cache_entry()) is not None:
+        if (entry := self.cache_entry()) is not None:
             self._scan_once(entry, keep_from)
         self._appended.narrow(keep_from)
         for attempt in range(_ATTEMPTS):
@@ -211,9 +211,12 @@ class PinnedRaftEngine:
             "read it; try again when the store is less busy"
         )
 
-    def _cache_entry(self) -> CacheEntry | None:
-        files = [(file.path, file.reader.fileno()) for file in self._queue(Queue.APPEND)]
-        return self._cache.entry(files, self._point_in_time) if self._cache and files else None
+    def cache_entry(self, label: bytes = b"") -> CacheEntry | None:
+        """Return the place for results that later snapshots of the same files can use, if any."""
+        if self._cache is None or not self.files:
+            return None
+        files = ((file.path, file.reader.fileno()) for file in self.files)
+        return self._cache.entry(files, self._point_in_time, label)
 
     def _scan_once(self, entry: CacheEntry, keep_from: Mapping[int, int]) -> None:
         """Take over an earlier scan that has the needed entries; or scan, and keep the result."""

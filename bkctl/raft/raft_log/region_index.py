@@ -20,6 +20,9 @@ _OFFSET_MASK = (1 << _OFFSET_BITS) - 1
 # Dropped runs are removed from the arrays once there are this many and they are half of all runs.
 _GARBAGE = 32
 
+PackedTable = tuple[int, int, int, bytes | None, dict[bytes, bytes] | None, bytes, bytes]
+"""A finished RegionTable as plain values."""
+
 
 class HoleError(Exception):
     """A Region's log entries have a gap, so some entries were lost."""
@@ -76,6 +79,20 @@ class RegionTable:
         self.raft_state: bytes | None = None
         self.first = self.end = 0
         self.starts, self.places = array("Q"), array("Q")
+
+    def packed(self) -> PackedTable:
+        """Return the finished index in the form that `unpacked` takes."""
+        runs = self.starts[self._gone :].tobytes(), self.places[self._gone :].tobytes()
+        return self.first, self.end, self._compacted, self.raft_state, self._values, *runs
+
+    @classmethod
+    def unpacked(cls, region_id: int, packed: PackedTable) -> RegionTable:
+        """Return an index for reading, from the result of `packed`."""
+        own = cls(region_id)
+        own.first, own.end, own._compacted, own.raft_state, own._values, starts, places = packed
+        own.starts.frombytes(starts)
+        own.places.frombytes(places)
+        return own
 
     def trim(self) -> None:
         """Free the memory that this index still uses for dropped Raft entries."""

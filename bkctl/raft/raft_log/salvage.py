@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from bkctl.errors import CorruptionError, SourceError, StoreReadError
 from bkctl.raft.raft_log.batch import HEADER, read_header
@@ -24,7 +24,7 @@ from bkctl.raft.raft_log.engine import PinnedRaftEngine, RaftEngineLog
 from bkctl.raft.raft_log.file_scan import FoundBatch, Walk
 from bkctl.raft.raft_log.log import PinnedRaftLog, RaftLog, parse_state
 from bkctl.raft.raft_log.log_file import MAX_HEADER_SIZE, FileFormat, LogFile, Queue
-from bkctl.raft.raft_log.region_index import RegionTable, pack_place
+from bkctl.raft.raft_log.region_index import PackedTable, RegionTable, pack_place
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError
 
 _FIRST_INDEX = 6
@@ -43,6 +43,15 @@ class SalvagedLog(Struct, frozen=True):
     log: RaftLog
     damage: str = ""
     complete: frozenset[int] = frozenset()
+
+
+class _KeptSalvage(Struct, frozen=True):
+    """The usable part of a corrupt Raft Engine log, in the form that later snapshots share."""
+
+    tables: dict[int, PackedTable]
+    signatures: list[int]
+    damage: str
+    complete: frozenset[int]
 
 
 def lost_log(path: Path, damage: str) -> SalvagedLog:
@@ -66,19 +75,31 @@ def salvage_log(pinned: PinnedRaftLog, keep_from: Mapping[int, int], path: Path)
 def _salvage_engine(
     pinned: PinnedRaftEngine, keep_from: Mapping[int, int], path: Path
 ) -> SalvagedLog:
-    try:
-        return SalvagedLog(pinned.read(keep_from, rescues=True))
-    except (CorruptionError, UnsupportedLogError) as e:
-        damage = str(e).partition("; use ")[0]
+    entry = pinned.cache_entry(msgpack.encode(sorted(keep_from.items())))
+    if entry is None or (kept := entry.find(_KeptSalvage)) is None:
+        try:
+            return SalvagedLog(pinned.read(keep_from, rescues=True))
+        except (CorruptionError, UnsupportedLogError) as e:
+            damage = str(e).partition("; use ")[0]
+        kept = _salvage_around_gaps(pinned, keep_from, path, damage)
+        if entry is not None:
+            entry.save(kept)
+    tables = {number: RegionTable.unpacked(number, each) for number, each in kept.tables.items()}
+    blocks = BatchBlocks(dict(enumerate(zip(pinned.files, kept.signatures, strict=True))))
+    return SalvagedLog(RaftEngineLog(path, tables, blocks, ()), kept.damage, kept.complete)
+
+
+def _salvage_around_gaps(
+    pinned: PinnedRaftEngine, keep_from: Mapping[int, int], path: Path, damage: str
+) -> _KeptSalvage:
     before, after, signatures = _replay_around_gaps(pinned.files, keep_from)
     complete = {
         region_id: table
         for region_id, table in after.items()
         if _is_complete(table, keep_from.get(region_id, 0), region_id, path)
     }
-    blocks = BatchBlocks(dict(enumerate(zip(pinned.files, signatures, strict=True))))
-    log = RaftEngineLog(path, before | complete, blocks, ())
-    return SalvagedLog(log, damage, frozenset(complete))
+    tables = {region_id: table.packed() for region_id, table in (before | complete).items()}
+    return _KeptSalvage(tables, signatures, damage, frozenset(complete))
 
 
 def _is_complete(table: RegionTable, needed: int, region_id: int, path: Path) -> bool:

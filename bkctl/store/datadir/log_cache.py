@@ -42,10 +42,13 @@ class LogCache(Struct, frozen=True):
     folder: Path | None
     cipher: Cipher
 
-    def entry(self, files: Iterable[tuple[Path, int]], settings: object) -> CacheEntry:
+    def entry(
+        self, files: Iterable[tuple[Path, int]], settings: object, label: bytes = b""
+    ) -> CacheEntry:
         """Return the entry for the log that consists of `files`, each with its open descriptor.
 
         Its record is valid only for the same files, unchanged, and `settings` of the same repr.
+        A log has a separate entry for each `label`.
         """
         assert self.folder is not None
         found = []
@@ -53,7 +56,7 @@ class LogCache(Struct, frozen=True):
             with reading(path):
                 status = os.fstat(descriptor)
             found.append((path, status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns))
-        name = digest([self.cipher.key, os.fsencode(found[0][0])]).hex()
+        name = digest([self.cipher.key, os.fsencode(found[0][0]), label]).hex()
         state = digest([ascii((found, settings)).encode()])
         return CacheEntry(self.folder / name, self.cipher, state)
 

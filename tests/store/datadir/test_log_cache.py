@@ -54,6 +54,7 @@ def work(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
     count(WalCopies, "copy", "wal")
     count(Walk, "rows", "raft")
+    count(Walk, "__iter__", "batches")
     count(Refill, "run", "refill")
     return counts
 
@@ -99,7 +100,7 @@ def test_later_openings_read_no_log_and_find_the_same(
     assert (work["wal"], work["refill"]) == (1, is_corrupt)
     work.clear()
     assert [contents(replace(each, cache=cache)) for each in (plain, salvaging)] == expected
-    assert not work
+    assert work.keys() <= {"batches"}  # of the rewrite files
 
 
 @pytest.mark.parametrize("name", ["txn-titan", "txn-encrypted"])
@@ -125,6 +126,22 @@ def test_the_copies_of_an_abandoned_opening_are_used(
     assert work["wal"] == 1
     assert cache.folder is not None
     assert not list(cache.folder.rglob("*.log"))
+
+
+def test_a_corrupt_raft_log_is_salvaged_once(
+    tmp_path: Path, cache: LogCache, work: Counter[str]
+) -> None:
+    options = replace(real_store("txn-titan", tmp_path / "stores"), salvages=True)
+    intact = contents(options)
+    log = max(options.path.glob("raft-engine/*.raftlog"))
+    with log.open("r+b") as file:
+        file.seek(len(log.read_bytes().rstrip(b"\0")) // 2)
+        file.write(b"x" * 100)
+    expected = contents(options)
+    assert intact != expected == contents(replace(options, cache=cache))
+    work.clear()
+    assert contents(replace(options, cache=cache)) == expected
+    assert not work
 
 
 def test_logs_that_have_changed_are_read_again(tmp_path: Path, cache: LogCache) -> None:
