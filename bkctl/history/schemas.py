@@ -83,6 +83,8 @@ class PhysicalTable(Struct):
 
     def at(self, ts: int) -> Definition:
         """Return the table definition in effect at `ts`, or the earliest if `ts` precedes all."""
+        if len(self.definitions) == 1:
+            return self.definitions[0]
         found = bisect_right(self.definitions, ts, key=lambda each: each.since)
         return self.definitions[max(found - 1, 0)]
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import contextlib
 import errno
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 
 from bkctl.errors import TempSpaceError
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.process.sqlite_files import sqlite_files_in, sqlite_folder
 from bkctl.process.temp_space import mebibytes, ran_out_of_space, require_temp_space
+
+_BUFFERED_ROWS, _BUFFERED_BYTES = 64, 64 << 10
 
 
 @contextlib.contextmanager
@@ -32,6 +35,38 @@ def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
                 f"cannot write temporary files in {folder.parent}: {e}. Set --work-dir or TMPDIR "
                 "to a writable directory with free space"
             ) from None
+
+
+class Inserter:
+    """Inserts rows into a table in multi-row statements. Call `flush` before reading the table.
+
+    The sqlite3 module binds integers and strings several times faster than booleans or None.
+    """
+
+    def __init__(self, database: sqlite3.Connection, table: str) -> None:
+        self._database, self._table = database, table
+        self._rows: list[Sequence[object]] = []
+        self._size = 0
+
+    def add(self, row: Sequence[object], size: int = 0) -> None:
+        """Add a row of at most 15 values, whose long values have `size` bytes."""
+        self._rows.append(row)
+        self._size += size
+        if len(self._rows) >= _BUFFERED_ROWS or self._size >= _BUFFERED_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write the rows that were added."""
+        if not (rows := self._rows):
+            return
+        self._rows, self._size = [], 0
+        head, values = f"INSERT INTO {self._table} VALUES ", f"({','.join('?' * len(rows[0]))})"
+        # A prepared statement retains its last values, so each table has only two statements.
+        if len(rows) == _BUFFERED_ROWS:
+            statement = head + ",".join([values] * len(rows))
+            self._database.execute(statement, tuple(chain.from_iterable(rows)))
+        else:
+            self._database.executemany(head + values, rows)
 
 
 def require_scratch_space(estimate: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -75,16 +76,32 @@ def _literals(column: Column, values: ByteStrings) -> list[str]:
     ):
         return list(map(str, kinds.unsigned(values).tolist()))
     if kind == kinds.JSON:
-        return [_json_literal(row, stored) for row, stored in enumerate(values.tolist())]
+        # The versions of a row mostly have the same document.
+        documents, known = values.tolist(), dict[bytes, str]()
+        for row, stored in enumerate(documents):
+            if stored not in known:
+                known[stored] = _json_literal(row, stored)
+        return [known[each] for each in documents]
     texts = kinds.texts(column, values).tolist()
     if kind == kinds.ENUM:
-        return [bytes_literal(text) if text else INVALID_ENUM for text in texts]
+        return [INVALID_ENUM if each == "''" else each for each in _bytes_literals(texts)]
     if kind in kinds.NUMBERS:
-        return [text.decode() for text in texts]
+        return list(map(bytes.decode, texts))
     if kind in kinds.TEXTS and column.type.charset == "binary":
         return list(map(_hex_literal, texts))
-    is_ascii_only = holds_unchecked_bytes(column)
-    return [bytes_literal(text, is_ascii_only=is_ascii_only) for text in texts]
+    return _bytes_literals(texts, is_ascii_only=holds_unchecked_bytes(column))
+
+
+def _bytes_literals(values: Sequence[bytes], *, is_ascii_only: bool = False) -> list[str]:
+    """Return the `bytes_literal` of each value, and escape all printable text in one pass."""
+    # A value that has the separator is left empty here. Invalid bytes become unprintable.
+    joined = b"\1".join([b"" if 1 in each else each for each in values])
+    text = joined.decode("ascii" if is_ascii_only else "utf-8", "surrogateescape")
+    found = string_literal(text).replace("\1", "'\1'").split("\1")
+    return [
+        one if one.isprintable() and one != "''" else bytes_literal(e, is_ascii_only=is_ascii_only)
+        for one, e in zip(found, values, strict=False)
+    ]
 
 
 def _hex_literal(value: bytes) -> str:

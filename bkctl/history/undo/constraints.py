@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from enum import IntEnum
-from hashlib import blake2b
 
 from msgspec import Struct
 
 from bkctl.export.formats.value_literals import NULL
-from bkctl.history.undo.decide import Row
+from bkctl.history.undo.decide import Row, picker
+from bkctl.history.undo.evidence import digest
 from bkctl.history.undo.statements import TableStatements, key_of
 from bkctl.history.undo.steps import Guard
 from bkctl.tidb.schema.ddl import quoted
@@ -37,6 +37,9 @@ class Role(IntEnum):
 
 
 Token = tuple[Role, bytes]
+_FOREIGN = Role.PARENT, Role.CHILD
+_NO_TOKENS = frozenset[Token]()
+_RECENT_ROWS = 4
 
 
 class Reference(Struct, frozen=True):
@@ -95,6 +98,12 @@ class Constraints:
                         _Constraint(role, (each.parent, each.parent_columns), parts, each)
                     )
         self._all += self._foreign
+        self.is_empty, self.has_foreign_keys = not self._all, bool(self._foreign)
+        self.is_parent = any(each.role is Role.PARENT for each in self._foreign)
+        used = sorted({n for each in self._all for n, _ in each.parts})
+        has_partial = any(each.partial is not None for each in self._all)
+        self._inputs_of = picker(range(len(self._columns)) if has_partial else used)
+        self._recent: dict[Row, Set[Token]] = {}
         referenced = {
             one for each in self._foreign if each.role is Role.PARENT for one in each.parts
         }
@@ -109,26 +118,24 @@ class Constraints:
         )
         """A unique index whose entries no foreign key check locks."""
 
-    def tokens(self, rows: Sequence[Row | None], *, is_moved: bool) -> list[set[Token]]:
+    def tokens(self, rows: Sequence[Row | None], *, is_moved: bool) -> list[Set[Token]]:
         """Return the unique values and foreign key values of each version of a row, as tokens.
 
         The row's key is included only with `is_moved`, which means that some row of the table has
         changed its key. Otherwise no two rows can compete for a key.
         """
-        found: dict[Row | None, set[Token]] = {None: set()}
-        for row in rows:
-            if row is not None and row not in found:
-                found[row] = self._tokens(self._all, row)
-                if is_moved:
-                    found[row].add((Role.UNIQUE, key_of(row)))
-        return [found[row] for row in rows]
+        found = list(map(self._tokens, rows))
+        for n, row in enumerate(rows) if is_moved else ():
+            if row is not None:
+                found[n] = {*found[n], (Role.UNIQUE, key_of(row))}
+        return found
 
     def lost_references(self, before: Row | None, after: Row | None) -> set[Token]:
         """Return the foreign key values, as tokens, that the row `before` has and `after` lacks."""
         if not self._foreign or before is None:
             return set()
-        kept = self._tokens(self._foreign, after) if after else set()
-        return self._tokens(self._foreign, before) - kept
+        lost = self._tokens(before) - self._tokens(after)
+        return {each for each in lost if each[0] in _FOREIGN}
 
     def guards(self, current: Row | None, wanted: Row | None) -> Iterator[tuple[str, Guard]]:
         """Yield the foreign key checks for changing a row from `current` to `wanted`.
@@ -137,8 +144,10 @@ class Constraints:
         """
         for each in self._foreign:
             row, other = (wanted, current) if each.role is Role.CHILD else (current, wanted)
-            kept = self._tokens([each], other) if other else set()
-            if not row or not self._tokens([each], row) - kept or not (key := each.reference):
+            held = row and self._entry(each, row)
+            if not row or not held or not (key := each.reference):
+                continue
+            if other and held == self._entry(each, other):
                 continue
             values = [row[n] for n, _ in each.parts]
             parent = Guard(key.parent_source, _equal(key.parent_columns, values), needs_parent=True)
@@ -149,24 +158,35 @@ class Constraints:
                 test = f"EXISTS ({_finding(parent)}) OR NOT EXISTS ({_finding(child)} FOR UPDATE)"
                 yield f"SELECT 1 FROM DUAL WHERE {test}", child
 
-    def _tokens(self, constraints: Sequence[_Constraint], row: Row) -> set[Token]:
-        found = set()
-        for each in constraints:
-            if each.role is not Role.RELATED and any(row[n] == NULL for n, _ in each.parts):
-                continue
-            role, parts = each.role, each.parts
-            if each.partial is not None:
-                has_entry = self._sql.has_entry(each.partial, self._sql.by_name(row))
-                if has_entry is None:
-                    tested = self._sql.expressions.names_in(each.partial.condition)
-                    role = Role.RELATED
-                    parts = [*parts, *((n, -1) for n in self._sql.sources_of(tested))]
-                elif not has_entry:
-                    continue
-            values = [_fold(self._columns[n], row[n], length) for n, length in parts]
-            digest = blake2b(repr((each.name, values)).encode(), digest_size=16).digest()
-            found.add((role, digest))
+    def _tokens(self, row: Row | None) -> Set[Token]:
+        if row is None:
+            return _NO_TOKENS
+        # The versions of a row mostly agree in these values.
+        if (found := self._recent.get(inputs := self._inputs_of(row))) is None:
+            if len(self._recent) == _RECENT_ROWS:
+                self._recent.clear()
+            found = self._recent[inputs] = {
+                (entry[0], digest(each.name, entry[1]))
+                for each in self._all
+                if (entry := self._entry(each, row))
+            }
         return found
+
+    def _entry(self, each: _Constraint, row: Row) -> tuple[Role, list[str]] | None:
+        """Return a row's role and normalized values in a constraint, or None if it is exempt."""
+        role, parts = each.role, each.parts
+        for n, _ in parts:
+            if row[n] == NULL and role is not Role.RELATED:
+                return None
+        if each.partial is not None:
+            has_entry = self._sql.has_entry(each.partial, self._sql.by_name(row))
+            if has_entry is None:
+                tested = self._sql.expressions.names_in(each.partial.condition)
+                role = Role.RELATED
+                parts = [*parts, *((n, -1) for n in self._sql.sources_of(tested))]
+            elif not has_entry:
+                return None
+        return role, [_fold(self._columns[n], row[n], length) for n, length in parts]
 
 
 def _equal(columns: Sequence[str], values: Sequence[str]) -> str:
@@ -193,6 +213,8 @@ def _fold(column: Column, literal: str, length: int) -> str:
     if collation != "binary" and "0900" not in collation:
         text = text.rstrip(" ")
     if collation.endswith("_ci"):
-        letters = unicodedata.normalize("NFD", text.casefold())
-        text = "".join(each for each in letters if not unicodedata.combining(each))
+        text = text.casefold()
+        if not text.isascii():
+            letters = unicodedata.normalize("NFD", text)
+            text = "".join(each for each in letters if not unicodedata.combining(each))
     return text

@@ -46,9 +46,9 @@ class Counters:
         ]
 
     @property
-    def has_column(self) -> bool:
-        """Whether the table has an AUTO_INCREMENT or AUTO_RANDOM column."""
-        return bool(self._column)
+    def column(self) -> str:
+        """The lowercase name of the AUTO_INCREMENT or AUTO_RANDOM column, or "" if it has none."""
+        return self._column
 
     def safe_row_id(self, row_id: int) -> int:
         """Return `row_id`, or a replacement ID if inserting it would exhaust the row ID counter."""
@@ -61,14 +61,17 @@ class Counters:
         is_harmful = number >= next_value and number > row_id_mask(self._model, next_value)
         return substitute(row_id) if is_harmful else row_id
 
-    def describe_harm(self, values: Literals, row_id: int | None) -> str:
-        """Return why writing these columns and this row ID would exhaust a counter, or ""."""
-        numbers = [self._id(values)]
+    def high_id(self, literal: str, row_id: int | None) -> int:
+        """Return the higher of a row's ID and row ID if it nearly exhausts the counter, or 0."""
+        highest = self._id(literal)
         # Row IDs and AUTO_INCREMENT share one counter, unless AUTO_ID_CACHE is 1.
         if row_id is not None and self._model.auto_id_cache != 1:
-            numbers.append(self._number(max(self.safe_row_id(row_id), 0)))
-        highest = max(numbers)
-        if not self._column or highest <= self._limit - self._limit // _RESERVE:
+            highest = max(highest, self._number(max(self.safe_row_id(row_id), 0)))
+        return highest if self._column and highest > self._limit - self._limit // _RESERVE else 0
+
+    def describe_harm(self, values: Literals, row_id: int | None) -> str:
+        """Return why writing these columns and this row ID would exhaust a counter, or ""."""
+        if not (highest := self.high_id(values.get(self._column, NULL), row_id)):
             return ""
         if self._live is not None:
             if highest < self._next_id(self._live):
@@ -87,7 +90,8 @@ class Counters:
 
         Reverting the row to `wanted` does not lower the counter.
         """
-        if not self._id(wanted) < self._id(after) == self._limit:
+        old, new = (self._id(each.get(self._column, NULL)) for each in (wanted, after))
+        if not old < new == self._limit:
             return ""
         if self._live is None:
             is_lowered = self._bases[0] != self._bases[-1]
@@ -100,9 +104,8 @@ class Counters:
             f"fails; lower the counter with ALTER TABLE … FORCE {self._option} = N"
         )
 
-    def _id(self, values: Literals) -> int:
-        """Return a row's AUTO_INCREMENT or AUTO_RANDOM value without shard bits, or 0 if none."""
-        literal = values.get(self._column, NULL)
+    def _id(self, literal: str) -> int:
+        """Return an AUTO_INCREMENT or AUTO_RANDOM value without shard bits, or 0 for NULL."""
         return 0 if literal == NULL else max(int(literal), 0) & self._limit
 
     def _number(self, row_id: int) -> int:

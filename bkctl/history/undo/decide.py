@@ -14,8 +14,10 @@ value: `balance - 10` after `balance + 10` is a later write.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from enum import IntEnum
+from itertools import compress
+from operator import itemgetter, ne
 
 from msgspec import Struct
 
@@ -41,7 +43,7 @@ class Author(IntEnum):
     UNDO = 2
 
 
-class Write(Struct, frozen=True, gc=False):
+class Write(Struct, frozen=True, gc=False, array_like=True):
     """A committed write to a row, with the row's values before and after it.
 
     `is_uncertain` is set if the transaction may have put a different row under the same key.
@@ -56,7 +58,7 @@ class Write(Struct, frozen=True, gc=False):
     changes_dropped_column: bool = False
 
 
-class RowDecision(Struct, frozen=True):
+class RowDecision(Struct, frozen=True, gc=False, array_like=True):
     """The result of undoing one row: its `wanted` values, or None if it should not exist.
 
     If the row has a conflict, `reason` explains it, and `conflicting` has the column positions.
@@ -170,7 +172,7 @@ class RowHistory:
         old, new = write.before, write.after
         if not (old and new and reversal.before and reversal.after):
             return (old is None, new is None) == (reversal.after is None, reversal.before is None)
-        reset = (n for n in _differing(reversal.before, reversal.after) if n not in self._automatic)
+        reset = (n for n in differing(reversal.before, reversal.after) if n not in self._automatic)
         return any(old[n] != new[n] == reversal.before[n] for n in reset)
 
     def _everything(self) -> list[int]:
@@ -183,7 +185,7 @@ class RowHistory:
             if old or new:
                 _append(self._whole, entry)
             return
-        changed = _differing(old, new)
+        changed = differing(old, new)
         for n in changed:
             _append(self._columns[n], entry)
         if is_selected or write.changes_dropped_column:
@@ -214,12 +216,12 @@ class RowHistory:
 
     def _can_reset(self, old: Row, new: Row, since: int, until: int) -> bool:
         """Return whether reverting updates in (`since`, `until`) can turn row `old` into `new`."""
-        columns = (n for n in _differing(old, new) if n not in self._automatic)
+        columns = (n for n in differing(old, new) if n not in self._automatic)
         entries = (self._entry_with(n, new[n], until) for n in columns)
         return all(each and each.ts > since for each in entries)
 
     def _take_back_columns(self, write: Write, old: Row, new: Row, replaced_at: int) -> None:
-        for n in _differing(old, new):
+        for n in differing(old, new):
             if entry := self._entry_with(n, new[n], write.ts):
                 _pop_from(self._columns[n], entry.ts)
                 self._touches = [each for each in self._touches if each.ts != entry.ts]
@@ -350,5 +352,13 @@ def _selected_run(stack: Sequence[_StackEntry]) -> Sequence[_StackEntry]:
     return stack[start:]
 
 
-def _differing(one: Row, other: Row) -> list[int]:
-    return [n for n, (old, new) in enumerate(zip(one, other, strict=True)) if old != new]
+def differing(one: Row, other: Row) -> list[int]:
+    """Return the positions at which two rows have different values."""
+    return list(compress(range(len(one)), map(ne, one, other)))
+
+
+def picker(positions: Sequence[int]) -> Callable[[Row], Row]:
+    """Return a function that selects a row's values at `positions`."""
+    if len(positions) > 1:
+        return itemgetter(*positions)
+    return itemgetter(slice(positions[0], positions[0] + 1) if positions else slice(0))

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 import msgspec
 from msgspec import Struct
 
+from bkctl.history.scratch import Inserter
 from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE, Role, Token
 from bkctl.history.undo.decide import Row, RowDecision, Write
 from bkctl.tidb.rewrite.write_rules import UTC
@@ -25,11 +26,13 @@ DEPENDENT = "the row can be reverted only together with a row that has a conflic
 VALUE_IN_USE = "a unique value is in use by another row"
 
 _SCHEMA = """
+    -- The decisions, in batches. `affected` has those rows that can depend on others.
+    CREATE TABLE decided (batch);
     -- `part` numbers the groups. A row has a `blocked` reason if it is left alone entirely.
     CREATE TABLE affected (
         id INTEGER PRIMARY KEY, since, is_obstacle, is_uncertain, part, blocked, outcome
     );
-    CREATE INDEX by_part ON affected (part);
+    CREATE INDEX by_part ON affected (part) WHERE part NOT NULL;
     -- Whether a row has a token before the selected writes, after them, now, and as wanted.
     CREATE TABLE tokens (
         role, token, id, before, after, current, wanted, PRIMARY KEY (role, token, id)
@@ -126,6 +129,14 @@ _TIE_FAMILIES = f"""
         SELECT token {_CHANGED_REFERENCES} GROUP BY token HAVING min(role) != max(role)
     )
 """
+_RESULTS = """
+    SELECT id, part, blocked, id IN donors FROM affected
+    WHERE id BETWEEN ? AND ? AND (part NOT NULL OR blocked NOT NULL OR id IN donors)
+"""
+_GROUPED = """
+    SELECT outcome, part, blocked, id IN donors FROM affected INDEXED BY by_part
+    WHERE part NOT NULL ORDER BY part, id
+"""
 _EXCLUDED_CASCADES = f"""
     SELECT DISTINCT excluded_table FROM losses AS own
     WHERE role = {Role.CHILD:d} AND EXISTS (
@@ -134,7 +145,7 @@ _EXCLUDED_CASCADES = f"""
 """
 
 
-class DecidedRow(Struct, frozen=True, array_like=True):
+class DecidedRow(Struct, frozen=True, gc=False, array_like=True):
     """A row to revert, with the decision made for it before dependencies on other rows apply."""
 
     table: str
@@ -147,7 +158,24 @@ class DecidedRow(Struct, frozen=True, array_like=True):
     assumptions: Sequence[str] = ()
 
 
-class DependencyResult(Struct, frozen=True):
+class CandidateRow(Struct, frozen=True, gc=False):
+    """A row to revert. `since` is the commit time of its first write to revert.
+
+    `is_exchanged` means that a transaction may have swapped the row with another row.
+    """
+
+    id: int
+    since: int
+    outcome: DecidedRow
+    is_exchanged: bool
+
+
+def sole_reversal(table: str, before: Row | None, after: Row | None) -> DecidedRow:
+    """Return the decision for a row whose only write is to be reverted: it becomes `before`."""
+    return DecidedRow(table, before, after, after, RowDecision(before))
+
+
+class DependencyResult(Struct, frozen=True, gc=False):
     """The decision for a row, after its dependencies on other rows have been resolved.
 
     - `group`: the same number for rows that depend on each other, or 0.
@@ -156,9 +184,9 @@ class DependencyResult(Struct, frozen=True):
     """
 
     outcome: DecidedRow
-    group: int
-    blocked: str | None
-    is_donor: bool
+    group: int = 0
+    blocked: str | None = None
+    is_donor: bool = False
 
 
 class Dependencies:
@@ -170,33 +198,41 @@ class Dependencies:
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
         database.executescript(_SCHEMA)
-
-    def add_outcome(self, id: int, since: int, outcome: DecidedRow) -> None:
-        """Add a row and its decision. `since` is the commit time of its first write to revert."""
-        decision = outcome.decision
-        # A row that another client has reverted stops only those that are not reverted yet.
-        obstacle = 2 if decision.is_settled else int(bool(decision.reason))
-        obstacle *= not outcome.is_overwritten
-        is_uncertain = decision.is_uncertain and decision.wanted != outcome.current
-        self._database.execute(
-            "INSERT INTO affected VALUES (?, ?, ?, ?, NULL, NULL, ?)",
-            (id, since, obstacle, is_uncertain, _ENCODER.encode(outcome)),
+        self._affected = Inserter(database, "affected (id, since, is_obstacle, is_uncertain)")
+        self._tokens, self._losses, self._replacements = (
+            Inserter(database, name) for name in ("tokens", "losses", "replacements")
         )
+
+    def add_outcomes(self, rows: Sequence[CandidateRow], *, have_tokens: bool) -> None:
+        """Add rows and their decisions, in the order of their IDs.
+
+        `have_tokens` is False if no row of their table has a token.
+        """
+        batch: list[tuple[object, ...]] = []
+        for row in rows:
+            outcome = row.outcome
+            sole = outcome.table, outcome.before, outcome.after
+            is_sole = outcome == sole_reversal(*sole)
+            batch.append((row.id, sole, None) if is_sole else (row.id, None, outcome))
+            if have_tokens or row.is_exchanged:
+                decision = outcome.decision
+                # A row that another client has reverted stops only those that are not reverted yet.
+                obstacle = 2 if decision.is_settled else int(bool(decision.reason))
+                obstacle *= not outcome.is_overwritten
+                is_uncertain = decision.is_uncertain and decision.wanted != outcome.current
+                self._affected.add((row.id, row.since, obstacle, int(is_uncertain)))
+        if batch:
+            self._database.execute("INSERT INTO decided VALUES (?)", (_ENCODER.encode(batch),))
 
     def add_tokens(self, id: int, states: Sequence[Set[Token]]) -> None:
         """Record a row's unique values and foreign key values in each of four `states`.
 
         The states are: before the writes to revert, after them, now, and after the undo.
         """
-        if not any(states):
-            return
-        self._database.executemany(
-            "INSERT INTO tokens VALUES (?, ?, ?, ?, ?, ?, ?)",
-            [
-                (int(token[0]), token[1], id, *(token in each for each in states))
-                for token in set[Token]().union(*states)
-            ],
-        )
+        before, after, current, wanted = states
+        for token in {*before, *after, *current, *wanted}:
+            held = +(token in before), +(token in after), +(token in current), +(token in wanted)
+            self._tokens.add((int(token[0]), token[1], id, *held))
 
     def add_losses(
         self, id: int, write: Write, tokens: Iterable[Token], excluded_table: str
@@ -208,14 +244,15 @@ class Dependencies:
         """
         for role, token in tokens:
             if role is Role.PARENT or excluded_table:
-                row = int(role), token, write.ts, id, not write.is_uncertain, excluded_table
-                self._database.execute("INSERT INTO losses VALUES (?, ?, ?, ?, ?, ?)", row)
+                is_certain = int(not write.is_uncertain)
+                self._losses.add((int(role), token, write.ts, id, is_certain, excluded_table))
 
     def make_loss_final(self, id: int, ts: int, tokens: Iterable[Token]) -> None:
         """Record that the foreign key values removed at `ts` belong to a row that no longer exists.
 
         Call this when a new row reuses the key of the row `id`.
         """
+        self._losses.flush()
         query = "UPDATE losses SET id = -id WHERE role = ? AND token = ? AND ts = ? AND id = ?"
         self._database.executemany(query, [(int(role), token, ts, id) for role, token in tokens])
 
@@ -226,16 +263,18 @@ class Dependencies:
 
     def add_replacement(self, id: int, table: str, write: Write) -> None:
         """Record an insert or delete to revert that may be one half of a REPLACE statement."""
-        row = f"{table} {write.ts}".encode(), id, write.before is None
-        self._database.execute("INSERT INTO replacements VALUES (?, ?, ?)", row)
+        self._replacements.add((f"{table} {write.ts}".encode(), id, int(write.before is None)))
 
     def excluded_cascades(self) -> list[str]:
         """Return the excluded tables that a reverted write changed by a foreign key cascade."""
+        self._losses.flush()
         return [name for (name,) in self._database.execute(_EXCLUDED_CASCADES)]
 
     def resolve(self) -> Iterator[DependencyResult]:
         """Resolve the dependencies, and yield each row's result, with dependent rows adjacent."""
         run = self._database.execute
+        for each in self._affected, self._tokens, self._losses, self._replacements:
+            each.flush()
         self._database.executescript(_TIE_HANDOVERS)
         run(_TIE_REPLACEMENTS)
         self._number_groups()
@@ -245,12 +284,21 @@ class Dependencies:
             run("DELETE FROM ties WHERE id IN (SELECT id FROM affected WHERE blocked NOT NULL)")
             run("UPDATE affected SET part = NULL")
             self._number_groups()
-        rows = run(
-            "SELECT outcome, part, blocked, id IN donors FROM affected INDEXED BY by_part "
-            "ORDER BY part, id"
-        )
-        for outcome, part, blocked, is_donor in rows:
-            yield DependencyResult(_OUTCOME.decode(outcome), part or 0, blocked, bool(is_donor))
+        for (stored,) in run("SELECT batch FROM decided"):
+            batch = _BATCH.decode(stored)
+            results = {id: rest for id, *rest in run(_RESULTS, (batch[0][0], batch[-1][0]))}
+            for id, sole, other in batch:
+                outcome = sole_reversal(*sole) if sole else other
+                assert outcome is not None
+                part, blocked, is_donor = results.get(id, (None, None, False))
+                if part is None:
+                    yield DependencyResult(outcome, 0, blocked, bool(is_donor))
+                else:
+                    update = "UPDATE affected SET outcome = ? WHERE id = ?"
+                    run(update, (_ENCODER.encode(outcome), id))
+        run("DELETE FROM decided")
+        for outcome, part, blocked, is_donor in run(_GROUPED):
+            yield DependencyResult(_OUTCOME.decode(outcome), part, blocked, bool(is_donor))
 
     def _number_groups(self) -> None:
         run = self._database.execute
@@ -268,3 +316,7 @@ class Dependencies:
 
 
 _ENCODER, _OUTCOME = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(DecidedRow)
+# A row has its ID, and either the arguments of `sole_reversal`, which are shorter, or its decision.
+_BATCH = msgspec.msgpack.Decoder(
+    list[tuple[int, tuple[str, Row | None, Row | None] | None, DecidedRow | None]]
+)

@@ -17,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import blake2b
 
+import msgspec
+
 from bkctl.export.formats.value_literals import NULL
 from bkctl.history.undo.table_writes import TableWrites
 
@@ -111,7 +113,7 @@ def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
 
 def digest(*parts: object) -> bytes:
     """Return a 16-byte hash of `parts`."""
-    return blake2b(repr(parts).encode(), digest_size=16).digest()
+    return blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
 
 def _occurrences(writes: TableWrites) -> Iterator[tuple[object, ...]]:

@@ -29,12 +29,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from bkctl.history.undo import evidence
-from bkctl.history.undo.decide import Author
+from bkctl.history.scratch import Inserter
+from bkctl.history.undo import evidence, lookalikes
+from bkctl.history.undo.decide import Author, differing, picker
 from bkctl.history.undo.evidence import MANY, digest
 from bkctl.history.undo.table_writes import TableWrites
 
 SCHEMA = """
+    -- The transactions that can have moved rows. Of a plain one, only the lookalikes can have.
+    CREATE TABLE candidates (txn INTEGER PRIMARY KEY, is_plain);
     -- Digests of the contents that a write loses and gains; they include the transaction's ID.
     CREATE TABLE contents (id INTEGER PRIMARY KEY, txn, old, new, is_arithmetic);
     CREATE TABLE digests (digest PRIMARY KEY, lost, gained, source, target) WITHOUT ROWID;
@@ -44,15 +47,25 @@ SCHEMA = """
     -- Single values that a write loses or gains, and pairs of values that it may swap.
     CREATE TABLE cells (digest, id, is_gained, is_only_change)
 """
-_TABLES = ("contents", "digests", "links", "paths", "remainders", "cells")
-_CANDIDATES = """
-    SELECT key, before, key, after, id, txn FROM writes WHERE {0} AND txn IN (
-        SELECT txn FROM writes WHERE {0} GROUP BY txn HAVING count(*) > 1
-    )
+_TABLES = ("candidates", "contents", "digests", "links", "paths", "remainders", "cells")
+_WRITES = "SELECT key, before, key, after, id, txn FROM writes WHERE {}"
+# The LIMIT keeps the values out of the sort.
+_FIND_CANDIDATES = """
+    INSERT INTO candidates SELECT txn,
+        count(*) = total(old AND new) AND txn NOT IN (SELECT txn FROM writes WHERE is_vacant)
+    FROM (SELECT txn, length(before) AS old, length(after) AS new FROM writes WHERE {} LIMIT -1)
+    GROUP BY txn HAVING count(*) > 1 AND count(old) AND count(new)
 """
+_LOOKALIKES = "id IN lookalikes AND txn IN (SELECT txn FROM candidates)"
+_OTHERS = "{} AND txn IN (SELECT txn FROM candidates WHERE NOT is_plain) AND id NOT IN lookalikes"
 _PASSED_CELLS = """
     SELECT digest FROM cells GROUP BY digest
     HAVING count(*) = 2 AND sum(is_gained) = 1 AND NOT min(is_only_change)
+"""
+_FIND_SWAPS = f"""
+    UPDATE candidates SET is_plain = 0 WHERE txn IN (
+        SELECT txn FROM cells CROSS JOIN contents USING (id) WHERE digest IN ({_PASSED_CELLS})
+    )
 """
 # A transaction that only inserts, only deletes or plainly updates rows needs no evidence.
 _EXAMINE = f"""
@@ -159,9 +172,12 @@ def match_primary_keys(writes: TableWrites) -> None:
     if sql.is_clustered:
         return
     database.execute("DELETE FROM cells")
+    database.execute("DELETE FROM candidates")
+    database.execute(_FIND_CANDIDATES.format(_REPLACED))
+    query = _WRITES.format(f"{_REPLACED} AND txn IN (SELECT txn FROM candidates)")
     keys = (
         (digest(txn, [row[n] for n in sql.primary]), id, before is None)
-        for before, after, (id, txn) in writes.decoded(_CANDIDATES.format(_REPLACED))
+        for before, after, (id, txn) in writes.decoded(query)
         if (row := before or after)
     )
     database.executemany("INSERT INTO cells VALUES (?, ?, ?, 0)", keys)
@@ -181,9 +197,18 @@ def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> 
     can_move = sql.is_clustered or sql.is_partitioned or has_opaque_index
     if not can_move and not sql.unique_indexes():
         return
-    for name in (*_TABLES, *evidence.TABLES):
+    for name in (*_TABLES, *evidence.TABLES, *lookalikes.TABLES):
         database.execute(f"DELETE FROM {name}")
-    database.executemany("INSERT INTO contents VALUES (?, ?, ?, ?, ?)", _contents(writes))
+    condition = "NOT is_lock AND NOT is_vacant"
+    if not sql.is_clustered:
+        condition += " AND (before IS NULL OR after IS NULL)"
+    if not database.execute(_FIND_CANDIDATES.format(condition)).rowcount:
+        return
+    if database.execute("SELECT 1 FROM candidates WHERE is_plain").fetchone():
+        lookalikes.find_lookalikes(writes)
+        _add_contents(writes, _LOOKALIKES)
+        database.execute(_FIND_SWAPS)
+    _add_contents(writes, _OTHERS.format(condition))
     database.execute(_EXAMINE)
     evidence.weigh_evidence(writes, is_net=is_net)
     if not can_move:
@@ -198,26 +223,22 @@ def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> 
     database.execute(_TIE_CELLS)
 
 
-def _contents(writes: TableWrites) -> Iterator[tuple[object, ...]]:
-    sql = writes.sql
-    condition = "NOT is_lock AND NOT is_vacant"
-    if not sql.is_clustered:
-        condition += " AND (before IS NULL OR after IS NULL)"
-    for before, after, (id, txn) in writes.decoded(_CANDIDATES.format(condition)):
-        old, new = (row and digest(txn, [row[n] for n in sql.content]) for row in (before, after))
-        changed = [n for n in sql.content if before and after and before[n] != after[n]]
-        if before and after:
-            swaps = (
-                (
-                    digest(txn, n, sorted((before[n], after[n]))),
-                    id,
-                    before[n] < after[n],
-                    changed == [n],
-                )
-                for n in changed
-            )
-            writes.database.executemany("INSERT INTO cells VALUES (?, ?, ?, ?)", swaps)
-        yield id, txn, old, new, len(changed) == 1 and changed[0] in sql.numeric
+def _add_contents(writes: TableWrites, condition: str) -> None:
+    """Record the contents of the writes that meet `condition`, and the values they may swap."""
+    content, numeric = writes.sql.content, writes.sql.numeric
+    content_of = picker(content)
+    contents, cells = (Inserter(writes.database, name) for name in ("contents", "cells"))
+    for before, after, (id, txn) in writes.decoded(_WRITES.format(condition)):
+        old, new = content_of(before) if before else (), content_of(after) if after else ()
+        changed = differing(old, new)
+        for n in changed:
+            swap = digest(txn, n, sorted((old[n], new[n])))
+            cells.add((swap, id, int(old[n] < new[n]), int(len(changed) == 1)))
+        is_arithmetic = len(changed) == 1 and content[changed[0]] in numeric
+        lost, gained = before and digest(txn, old), after and digest(txn, new)
+        contents.add((id, txn, lost, gained, int(is_arithmetic)))
+    contents.flush()
+    cells.flush()
 
 
 def _cells(writes: TableWrites) -> Iterator[tuple[object, ...]]:

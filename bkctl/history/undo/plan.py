@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import count, groupby
-from operator import attrgetter
+from itertools import chain, count, groupby
+from operator import attrgetter, itemgetter
 
 from msgspec.structs import replace
 
@@ -22,7 +22,7 @@ from bkctl.history.changes import expect_rows, read_changes, select_tables
 from bkctl.history.model import FindsTransactions, History, OfStores, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
-from bkctl.history.undo import column_history, evidence, moves, table_writes
+from bkctl.history.undo import column_history, evidence, lookalikes, moves, table_writes
 from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
 from bkctl.history.undo.counters import Counters
@@ -36,7 +36,13 @@ from bkctl.history.undo.decide import (
     RowDecision,
     RowHistory,
 )
-from bkctl.history.undo.dependencies import DecidedRow, Dependencies, DependencyResult
+from bkctl.history.undo.dependencies import (
+    CandidateRow,
+    DecidedRow,
+    Dependencies,
+    DependencyResult,
+    sole_reversal,
+)
 from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
@@ -44,7 +50,7 @@ from bkctl.history.undo.parent_locks import ParentLocks
 from bkctl.history.undo.reloads import RELOADS
 from bkctl.history.undo.restored import NOT_RESTORED, describe_older_commits, restored_until
 from bkctl.history.undo.row_ids import has_substitutes
-from bkctl.history.undo.safeguards import CandidateRow, Safeguards
+from bkctl.history.undo.safeguards import Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, Step, UndoPlan
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
@@ -65,6 +71,8 @@ _ONLY_LOCKED = (
 )
 _ASSUMED = Routine('the lines that start with "assumed" say what the stored data cannot prove')
 _MOST_NAMES = 3
+_SELECTED = int(Author.SELECTED)
+_BATCH_ROWS, _BATCH_BYTES = 512, 256 << 10
 _NOT_REPEATED = (
     "no later statement would have changed or used the rows that are {}, had it seen their old "
     "values; such statements are not repeated"
@@ -148,8 +156,8 @@ class _Planner:
                     self._references[name].append(each)
         self._constraints: dict[str, Constraints] = {}
         self._marked = marked_transactions(history)
-        for schema in (table_writes.SCHEMA, moves.SCHEMA, evidence.SCHEMA, column_history.SCHEMA):
-            plan.database.executescript(schema)
+        for module in (table_writes, moves, lookalikes, evidence, column_history):
+            plan.database.executescript(module.SCHEMA)
         self._parent_locks = ParentLocks(plan.database)
         self._column_changes: dict[str, ColumnChanges] = {}
         self._hints: dict[str, set[str]] = defaultdict(set)
@@ -170,10 +178,7 @@ class _Planner:
                 "--filter excludes the table, although a foreign key's cascade has changed its "
                 "rows",
             )
-        verdicts = self._dependencies.resolve()
-        for group, members in groupby(verdicts, attrgetter("group")):
-            for part in [members] if group else ([each] for each in members):
-                self._plan.add_group(step for each in part for step in self._steps(each))
+        self._plan.add_groups(self._groups())
         for table, where in self._whereabouts.candidates():
             self._plan.add_conflict(Conflict(table, where, _POSSIBLE_KEY, []), is_counted=False)
         for name in changed:
@@ -184,6 +189,14 @@ class _Planner:
                 self._plan.notes.append(f"in {', '.join(names[:_MOST_NAMES])}{more}: {hint}")
         if any(_ASSUMED in each for each in self._hints.values()):
             self._plan.notes.append(_ASSUMED)
+
+    def _groups(self) -> Iterator[Iterable[Step]]:
+        """Yield the statements of each independent row, and of each group of dependent rows."""
+        for group, members in groupby(self._dependencies.resolve(), attrgetter("group")):
+            if group:
+                yield chain.from_iterable(map(self._steps, members))
+            else:
+                yield from map(self._steps, members)
 
     def _explain(self, name: str) -> None:
         """Add a table's assumptions, and notes about its rows and columns, to the plan."""
@@ -251,22 +264,29 @@ class _Planner:
             is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
             moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
-        is_selected, waiting = False, list[CandidateRow]()
-        for _, own in groupby(writes.by_row(), attrgetter("identity")):
-            id, row, is_exchanged = self._read_row(
-                writes, constraints, own, is_reverted=is_reverted
-            )
-            is_selected |= bool(row.since)
-            if not row.since or not is_reverted:
-                self._add_states(
-                    writes, constraints, id, [row.current] * 4, is_exchanged=is_exchanged
+        is_selected, waiting, size = False, list[CandidateRow](), 0
+        for first, later in _by_identity(writes.by_row()):
+            if later is None and is_reverted and _is_plain(writes, first):
+                candidate = self._revert_sole_write(writes, constraints, first)
+                size += first.size
+            else:
+                every = chain([first], later or ())
+                id, row, is_exchanged = self._read_row(
+                    writes, constraints, every, is_reverted=is_reverted
                 )
-                continue
-            waiting.append(CandidateRow(id, row.since, self._decide(writes, row), is_exchanged))
-            if safeguards.is_batch_full(waiting):
-                self._add_outcomes(writes, constraints, safeguards.check(waiting))
-                waiting = []
-        self._add_outcomes(writes, constraints, safeguards.check(waiting))
+                is_selected |= bool(row.since)
+                if not row.since or not is_reverted:
+                    states = [row.current] * 4
+                    self._add_states(writes, constraints, id, states, is_exchanged=is_exchanged)
+                    continue
+                candidate = CandidateRow(id, row.since, self._decide(writes, row), is_exchanged)
+                size += sum(map(len, chain(row.before or (), row.after or (), row.current or ())))
+            is_selected = True
+            waiting.append(candidate)
+            if len(waiting) >= _BATCH_ROWS or size >= _BATCH_BYTES:
+                self._add_outcomes(writes, constraints, list(safeguards.check(waiting)))
+                waiting, size = [], 0
+        self._add_outcomes(writes, constraints, list(safeguards.check(waiting)))
         self._plan.remaining += ((sql.name, each) for each in sorted(safeguards.remaining))
         return is_selected
 
@@ -296,6 +316,28 @@ class _Planner:
             definition, columns, counters.safe_row_id, has_substitutes=substitutes
         )
 
+    def _revert_sole_write(
+        self, writes: TableWrites, constraints: Constraints, each: RowWrite
+    ) -> CandidateRow:
+        """Decide on a row that has one plain write and thus no history, and record its effects."""
+        id, name, write = next(self._ids), writes.sql.name, each.write
+        if constraints.is_parent:
+            lost = constraints.lost_references(write.before, write.after)
+            self._dependencies.add_losses(id, write, lost, "")
+        if constraints.has_unique_index:
+            self._add_replacement(id, name, each)
+        outcome = sole_reversal(name, write.before, write.after)
+        decision = self._column_changes[name].checked(outcome.decision, write.after)
+        if decision is not outcome.decision:
+            outcome = replace(outcome, decision=decision)
+        return CandidateRow(id, write.ts, outcome, False)
+
+    def _add_replacement(self, id: int, table: str, each: RowWrite) -> None:
+        """Record a write to revert if it may be one half of a REPLACE by a unique index."""
+        is_update = (each.write.before is None) == (each.write.after is None)
+        if not is_update and not each.is_unrelated and not self._history.is_net:
+            self._dependencies.add_replacement(id, table, each.write)
+
     def _read_row(
         self,
         writes: TableWrites,
@@ -312,7 +354,6 @@ class _Planner:
         id, name, dependencies = next(self._ids), writes.sql.name, self._dependencies
         # Like ON UPDATE columns, generated ones change with other columns, and cause no conflict.
         row = RowHistory(writes.sql.automatic.union(writes.sql.generated))
-        may_replace = constraints.has_unique_index and not self._history.is_net
         is_exchanged, last_loss = False, (0, set[Token]())
         for each in own:
             write = each.write
@@ -343,16 +384,15 @@ class _Planner:
             ties = [name.encode() + token for token in each.ties]
             if is_selected and is_reverted:
                 dependencies.add_ties(id, ties)
-                is_update = (write.before is None) == (write.after is None)
-                if may_replace and not is_update and not each.is_unrelated:
-                    dependencies.add_replacement(id, name, write)
+                if constraints.has_unique_index:
+                    self._add_replacement(id, name, each)
             if write.author == Author.OTHER and is_reverted:
                 self._whereabouts.add_write(id, write.ts, ties)
             is_exchanged |= bool(ties)
         return id, row, is_exchanged
 
     def _decide(self, writes: TableWrites, row: RowHistory) -> DecidedRow:
-        keys = [key_of(each) for each in (row.before, row.after, row.current) if each]
+        keys = [key_of(e) for e in (row.before, row.after, row.current) if e and writes.has_undo]
         overwrites = self._request.overwrites and row.can_overwrite
         if keys and writes.is_reverted(keys):
             decision = RowDecision(row.current)
@@ -367,11 +407,14 @@ class _Planner:
         return DecidedRow(writes.sql.name, *states, decision, overwrites, assumptions=assumed)
 
     def _add_outcomes(
-        self, writes: TableWrites, constraints: Constraints, rows: Iterable[CandidateRow]
+        self, writes: TableWrites, constraints: Constraints, rows: Sequence[CandidateRow]
     ) -> None:
+        have_tokens = writes.has_moves or not constraints.is_empty
+        self._dependencies.add_outcomes(rows, have_tokens=have_tokens)
         for row in rows:
+            if not have_tokens and not row.is_exchanged:
+                continue
             outcome = row.outcome
-            self._dependencies.add_outcome(row.id, row.since, outcome)
             states = [outcome.before, outcome.after, outcome.current, outcome.decision.wanted]
             is_lost = bool(outcome.decision.reason) and not outcome.is_overwritten
             lost_at = row.since if is_lost else None
@@ -402,8 +445,8 @@ class _Planner:
             )
         self._dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
 
-    def _steps(self, verdict: DependencyResult) -> Iterator[Step]:
-        """Yield the statements that revert a row, and add its conflict, if any, to the plan."""
+    def _steps(self, verdict: DependencyResult) -> list[Step]:
+        """Return the statements that revert a row, and add its conflict, if any, to the plan."""
         outcome, plan = verdict.outcome, self._plan
         sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
         wanted, reason = decision.wanted, decision.reason
@@ -417,7 +460,7 @@ class _Planner:
                 reason = ROW_DELETED
             columns = sorted({*columns, *decision.conflicting})
             self._add_conflict(outcome, verdict.blocked or reason, columns, is_overwritten=False)
-            return
+            return []
         counted_as, columns, is_overwritten = "", [*decision.conflicting], outcome.is_overwritten
         if unfilled := self._column_changes[sql.name].unfilled(outcome):
             columns = sorted({*columns, *unfilled})
@@ -429,25 +472,28 @@ class _Planner:
         if wanted == current:
             is_void = outcome.before == outcome.after
             plan.counts[sql.name]["already_reverted"] += not reason and not is_void
-            return
+            return []
         if wanted and decision.kept and not reason:
             kept = [each.column for each in sql.describe(decision.kept, None, None, None)]
             plan.add_remark(LaterWrite(sql.name, condition_of(wanted), kept))
         for text in outcome.assumptions:
             plan.add_remark(Assumption(sql.name, condition_of(wanted or current or ()), text))
-        replaces, is_uncertain = verdict.is_donor, decision.is_uncertain
-        for step in sql.steps(
+        steps = sql.steps(
             outcome.after,
             current,
             wanted,
-            replaces=replaces,
-            is_uncertain=is_uncertain,
+            replaces=verdict.is_donor,
+            is_uncertain=decision.is_uncertain,
             time_zone=outcome.time_zone,
-        ):
-            yield replace(step, counted_as=counted_as)
+        )
+        if counted_as:
+            steps = [replace(each, counted_as=counted_as) for each in steps]
         # Foreign keys are not checked by TiDB, and other clients may write after the planning.
-        for query, guard in self._constraints[sql.name].guards(current, wanted):
-            yield replace(step, action=Action.GUARD, parts=(), check=query, outcome="", guard=guard)
+        if (constraints := self._constraints[sql.name]).has_foreign_keys:
+            check = replace(steps[-1], action=Action.GUARD, parts=(), outcome="")
+            for query, guard in constraints.guards(current, wanted):
+                steps.append(replace(check, check=query, guard=guard))
+        return steps
 
     def _add_hints(self, verdict: DependencyResult) -> None:
         """Record which option could revert a row that is left alone, or that its undo assumes."""
@@ -480,6 +526,24 @@ class _Planner:
         if before and key_of(before) in places:
             former = Conflict(outcome.table, condition_of(before), _FORMER_KEY, [], is_overwritten)
             self._plan.add_conflict(former, is_counted=False)
+
+
+def _by_identity(
+    writes: Iterable[RowWrite],
+) -> Iterator[tuple[RowWrite, Iterator[RowWrite] | None]]:
+    """Yield each row's first write, and its later writes or None if it has none."""
+    for own in map(itemgetter(1), groupby(writes, attrgetter("identity"))):
+        first, second = next(own), next(own, None)
+        yield first, None if second is None else chain([second], own)
+
+
+def _is_plain(writes: TableWrites, each: RowWrite) -> bool:
+    """Return whether a write is to be reverted, and nothing about it is in doubt."""
+    write = each.write
+    # An earlier undo can have reverted the key from which a row has moved.
+    if writes.has_undo and writes.has_moves:
+        return False
+    return write.author == _SELECTED and not (each.is_lock or write.doubt or write.is_uncertain)
 
 
 def _is_internal(parts: Sequence[PhysicalTable], wanted: TableFilter | None) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.history.schemas import PhysicalTable
@@ -12,7 +11,7 @@ from bkctl.history.undo.aftereffects import Expiry
 from bkctl.history.undo.constraints import Constraints, Role
 from bkctl.history.undo.counters import Counters
 from bkctl.history.undo.decide import Row, RowDecision
-from bkctl.history.undo.dependencies import DecidedRow
+from bkctl.history.undo.dependencies import CandidateRow, DecidedRow
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.row_ids import row_id_of
@@ -26,17 +25,6 @@ NO_TIME_ZONE = (
     "no time zone is known in which TiDB computes the generated columns, index entries and "
     "partition that the row had"
 )
-
-_BATCH_ROWS, _LARGE_ROW = 200, 1 << 16
-
-
-class CandidateRow(Struct, frozen=True):
-    """A row awaiting the safety checks. `since` is the commit time of its first write to revert."""
-
-    id: int
-    since: int
-    outcome: DecidedRow
-    is_exchanged: bool
 
 
 class Safeguards:
@@ -57,22 +45,13 @@ class Safeguards:
         self._constraints, self._is_net = constraints, entries.is_net
         self._evidence = ZoneEvidence(table, sql, entries)
         self._finder = None if live is None else ZoneFinder(live)
-        self._has_risks = bool(
-            sql.expressions.needs_zone or sql.model.ttl or self._counters.has_column
-        )
+        self._checks_all = bool(sql.expressions.needs_zone or sql.model.ttl)
+        self._counted = sql.places.get(self._counters.column)
         self.remaining: set[str] = set()
-
-    def is_batch_full(self, rows: Sequence[CandidateRow]) -> bool:
-        """Return whether to pass `rows` to `check` now; only time zone queries need batches."""
-        if not self._sql.expressions.needs_zone or len(rows) == _BATCH_ROWS:
-            return True
-        outcome = rows[-1].outcome
-        images = (outcome.before, outcome.after, outcome.current)
-        return sum(len(value) for row in images for value in row or ()) > _LARGE_ROW
 
     def check(self, rows: Sequence[CandidateRow]) -> Iterator[CandidateRow]:
         """Yield each row with the time zone to revert it in, or as a conflict if that is unsafe."""
-        if not self._has_risks:
+        if not self._checks_all and not any(map(self._has_high_id, rows)):
             yield from rows
             return
         conditions = [self._zone_condition(each) for each in rows]
@@ -88,6 +67,19 @@ class Safeguards:
             else:
                 self._look_ahead(outcome)
                 yield replace(row, outcome=replace(outcome, time_zone=zone)) if zone else row
+
+    def _has_high_id(self, row: CandidateRow) -> bool:
+        """Return whether the change or its undo brings a counter near its limit."""
+        if (n := self._counted) is None:
+            return False
+        after, wanted = row.outcome.after, row.outcome.decision.wanted
+        is_changed = not (after and wanted and wanted[n] == after[n])
+        if after and is_changed and self._counters.high_id(after[n], None):
+            return True
+        if not wanted:
+            return False
+        row_id = None if self._sql.is_clustered else row_id_of(key_of(wanted))
+        return bool(self._counters.high_id(wanted[n], row_id))
 
     def _assigned(self, row: CandidateRow) -> set[str] | None:
         """Return the columns that an UPDATE sets, or None if the row may be deleted or inserted."""
@@ -121,7 +113,7 @@ class Safeguards:
 
     def _describe_harm(self, row: CandidateRow) -> str:
         wanted = row.outcome.decision.wanted
-        if wanted is None or wanted == row.outcome.current or not self._counters.has_column:
+        if wanted is None or wanted == row.outcome.current or not self._counters.column:
             return ""
         values = self._sql.by_name(wanted)
         if (assigned := self._assigned(row)) is not None:

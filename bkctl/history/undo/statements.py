@@ -11,7 +11,10 @@ import re
 from calendar import monthrange
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from itertools import compress, repeat
+from operator import ne
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.export.formats.value_literals import INVALID_ENUM, NULL, for_any_zone, for_utc
@@ -32,10 +35,27 @@ from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import TableRows
 
 _ROW_ID = "_tidb_rowid"
-# It separates the `parts` of a step. No name or value has it, because it is not valid in UTF-8.
+# It encloses a form's placeholders. No name has it, because it is not valid in UTF-8.
 _CUT = "\ud800"
 _DATE = re.compile(r"(\d{4})-(\d\d)-(\d\d)")
 _JSON = "CAST(", " AS JSON)"
+_MOST_FORMS = 64
+_DELETE, _UPDATE, _INSERT = Action.DELETE, Action.UPDATE, Action.INSERT
+_OUTCOMES = {each: each.name.lower() for each in Action}
+_ABSENT = repeat(None)
+
+
+class _Form(Struct, frozen=True):
+    """What the UPDATE or DELETE statements of rows with the same changed columns have in common.
+
+    The statement is `head`, and then for each slot a value and a text. A slot has the value's
+    position among the current values, the wanted values and the row's condition, then the value's
+    column or -1 for the condition, and then the text. `checked` are the columns to verify.
+    """
+
+    head: str
+    slots: Sequence[tuple[int, int, str]]
+    checked: Sequence[int]
 
 
 def key_of(row: Row) -> bytes:
@@ -97,6 +117,13 @@ class TableStatements:
         self.numeric = {n for n, each in enumerate(self.columns) if each.type.kind in numeric}
         fixed = {*self.sources_of(self._placing_columns()), *self.automatic}
         self.content = [n for n in range(len(self.columns)) if n not in fixed]
+        self._everything = range(len(self.columns))
+        self._labels = [each.name.text for each in self.columns]
+        self._tests = [f" AND {each} <=> " for each in self._exact]
+        self._inserted = ", ".join([*self._names, *[_ROW_ID] * (not self.is_clustered)])
+        self._all_checked = self._checked(self._everything)
+        self._forms: dict[tuple[object, ...], _Form] = {}
+        self._may_be_lenient = bool(self._dates or self.expressions.has_row_expressions)
         self._binary = {n for n, each in enumerate(self.columns) if _is_binary(each)}
         self._table = quoted(info.database.name, info.name)
         self._conditions = {
@@ -155,17 +182,16 @@ class TableStatements:
         """Decode pairs of a row key and stored value into rows of SQL literals."""
         keys = [key for key, _ in images]
         with self.stored_rows(images) as rows:
-            values = [self.literals(column, rows) for column in self._stored]
+            values = {each.id: self.literals(each, rows) for each in self._stored}
             if self.is_clustered:
-                parts = [
-                    [f"{_key_comparison(each)} {one}" for one in self.literals(each, rows)]
-                    for each in self.model.primary_columns
-                ]
-                conditions = [" AND ".join(row) for row in zip(*parts, strict=True)]
+                places = list(map(bytes.hex, keys))
+                for n, each in enumerate(self.model.primary_columns):
+                    head = f"{' AND' if n else ''} {_key_comparison(each)} "
+                    own = values.get(each.id) or self.literals(each, rows)
+                    places = [f"{a}{head}{b}" for a, b in zip(places, own, strict=True)]
             else:
-                conditions = [self._row_id_condition(row_id_of(key)) for key in keys]
-        places = (f"{key.hex()} {where}" for key, where in zip(keys, conditions, strict=True))
-        return list(zip(*values, places, strict=True))
+                places = [f"{key.hex()} {self._row_id_condition(row_id_of(key))}" for key in keys]
+        return list(zip(*values.values(), places, strict=True))
 
     def literals(self, column: Column, rows: TableRows) -> list[str]:
         """Return a column's values as SQL literals, in the form that `decode` uses."""
@@ -201,20 +227,34 @@ class TableStatements:
 
         The key must stay the same, and a generated column can change only with one of its inputs.
         """
-        return key_of(current) == key_of(wanted) and not any(
-            current[n] != wanted[n] and _agree(current, wanted, inputs)
-            for n, inputs in self._inputs.items()
-        )
+        if current[-1] != wanted[-1] and key_of(current) != key_of(wanted):
+            return False
+        for n, inputs in self._inputs.items():
+            if current[n] != wanted[n] and _agree(current, wanted, inputs):
+                return False
+        return True
 
-    def describe(self, columns: Iterable[int], *rows: Row | None) -> list[Values]:
+    def describe(
+        self, columns: Iterable[int], before: Row | None, after: Row | None, now: Row | None
+    ) -> list[Values]:
         """Return the name and values of each column at the positions `columns`, for a report.
 
-        `rows` are the row before the change to revert, after that change, and now.
+        `before` and `after` are the row before and after the change to revert.
         """
+        if self.expressions.needs_zone:
+            before, after, now = (row and (*map(for_utc, row),) for row in (before, after, now))
+        names = self._labels
+        if columns is self._everything:
+            return list(map(Values, names, before or _ABSENT, after or _ABSENT, now or _ABSENT))
         return [
-            Values(self.columns[n].name.text, *(for_utc(row[n]) if row else None for row in rows))
+            Values(
+                names[n],
+                before[n] if before else None,
+                after[n] if after else None,
+                now[n] if now else None,
+            )
             for n in columns
-            if n < len(self.columns)
+            if n < len(names)
         ]
 
     def steps(
@@ -234,43 +274,49 @@ class TableStatements:
         all columns to have their `current` values. `after` is the row after the unwanted change,
         for conflict reports.
         """
-        everything, rows = range(len(self.columns)), (after, current, wanted)
+        everything, rows = self._everything, (after, current, wanted)
         if current and wanted and not replaces and self.can_update(current, wanted):
-            columns = [n for n in everything if current[n] != wanted[n]]
-            statement = self._update(current, wanted, columns, is_uncertain=is_uncertain)
-            return [self._step(Action.UPDATE, statement, columns, rows, time_zone)]
+            columns = tuple(compress(everything, map(ne, current, wanted)))
+            return [self._step(_UPDATE, columns, rows, time_zone, is_uncertain)]
         steps = []
         if current is not None:
-            condition = self._expecting(current, everything)
-            statement = f"DELETE FROM {self._source(current)} WHERE {condition}"
-            steps.append(self._step(Action.DELETE, statement, everything, rows, time_zone))
+            steps.append(self._step(_DELETE, everything, rows, time_zone))
         if wanted is not None:
-            statement = self._insert(wanted)
-            steps.append(self._step(Action.INSERT, statement, everything, rows, time_zone))
+            steps.append(self._step(_INSERT, everything, rows, time_zone))
         return steps
 
     def _step(
         self,
         action: Action,
-        statement: str,
         columns: Sequence[int],
         rows: tuple[Row | None, Row | None, Row | None],
         time_zone: str,
+        is_uncertain: bool = False,
     ) -> Step:
         after, current, wanted = rows
-        row = wanted if action is Action.INSERT else current
+        row = wanted if action is _INSERT else current
         assert row is not None
-        reverted = "" if wanted is None else self._having("TRUE", wanted, self._checked(columns))
-        outcome = action.name.lower()
-        if current and wanted:
-            outcome = "" if action is Action.INSERT else "update"
-        described = self.describe(columns, wanted, after, current)
         source, where = self._source(row), condition_of(row)
-        parts = statement.split(_CUT)
+        if action is _INSERT:
+            parts, checked = self._insert(row), self._all_checked
+        else:
+            form = self._form(action, source, columns, is_uncertain)
+            parts, checked = self._fill(form, (*row, *(wanted or ()), where)), form.checked
+        reverted = "" if wanted is None else self._having("TRUE", wanted, checked)
+        outcome = _OUTCOMES[action]
+        if current and wanted:
+            outcome = "" if action is _INSERT else "update"
+        described = self.describe(columns, wanted, after, current)
         step = Step(action, self.name, source, where, parts, reverted, described, outcome)
         if time_zone != UTC:
             step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
-        written = None if action is Action.DELETE else wanted
+        written = None if action is _DELETE else wanted
+        if self._may_be_lenient or (self._enums and written and INVALID_ENUM in written):
+            return self._with_mode(step, row, written, columns)
+        return step
+
+    def _with_mode(self, step: Step, row: Row, written: Row | None, columns: Sequence[int]) -> Step:
+        """Return `step` with the SQL mode and the checks that it needs to leave `written`."""
         needs_lenient = any(
             one and _is_odd_date(one[n]) for n in self._dates for one in (row, written)
         ) or any(written and written[n] == INVALID_ENUM and n in columns for n in self._enums)
@@ -309,25 +355,63 @@ class TableStatements:
             return self._table
         return self._table + self._partitions[table_of(key_of(row))]
 
-    def _insert(self, row: Row) -> str:
-        names, values = self._names, list(row[: len(self.columns)])
+    def _insert(self, row: Row) -> list[str]:
+        values = row[: len(self.columns)]
         if not self.is_clustered:
             # With its old row ID, the row cannot be inserted twice.
-            row_id = row_id_of(key_of(row))
-            names = [*names, _ROW_ID]
-            values.append(str(self._safe_row_id(row_id)))
-        head = f"INSERT INTO {self._target(row)} ({', '.join(names)})"
-        return f"{head} VALUES {_CUT}({', '.join(values)}){_CUT}"
+            values += (str(self._safe_row_id(row_id_of(key_of(row)))),)
+        head = f"INSERT INTO {self._target(row)} ({self._inserted}) VALUES "
+        return [head, f"({', '.join(values)})", ""]
+
+    def _form(
+        self, action: Action, source: str, columns: Sequence[int], is_uncertain: bool
+    ) -> _Form:
+        if form := self._forms.get(key := (action, source, columns, is_uncertain)):
+            return form
+        # Each placeholder is a value's position, and a row's last field is its place.
+        width = len(self._stored) + 1
+        marks = tuple(f"{_CUT}{n}{_CUT}" for n in range(2 * width))
+        current, wanted = marks[:width], marks[width:]
+        if action is _UPDATE:
+            statement = self._update(source, current, wanted, columns, is_uncertain=is_uncertain)
+        else:
+            statement = f"DELETE FROM {source} WHERE {self._expecting(current, columns)}"
+        head, *rest = statement.split(_CUT)
+        pairs = zip(map(int, rest[::2]), rest[1::2], strict=True)
+        slots = [(at, -1 if at < 0 else at % width, text) for at, text in pairs]
+        if len(self._forms) == _MOST_FORMS:
+            self._forms.clear()
+        form = self._forms[key] = _Form(head, slots, self._checked(columns))
+        return form
+
+    def _fill(self, form: _Form, values: Row) -> list[str]:
+        """Return a statement's `parts`. A value is a part of its own if a CASE preserves it."""
+        parts = [form.head]
+        for at, n, text in form.slots:
+            literal = values[at]
+            if n < 0 or literal[0] == "'" or self._is_plain(literal, n):
+                parts += literal, text
+            elif literal.startswith(f"{_JSON[0]}'") and literal.endswith(_JSON[1]):
+                parts[-1] += _JSON[0]
+                parts += literal[len(_JSON[0]) : -len(_JSON[1])], _JSON[1] + text
+            else:
+                parts[-1] += literal + text
+        return parts
+
+    def _is_plain(self, literal: str, n: int) -> bool:
+        if (digits := literal.lstrip("-")).isdigit():
+            return n in self.numeric and (len(digits) < 19 or int(digits) < 1 << 63)
+        return literal == NULL or n in self._binary or (n in self.numeric and digits[0].isdigit())
 
     def _update(
-        self, current: Row, wanted: Row, columns: Sequence[int], *, is_uncertain: bool
+        self, source: str, current: Row, wanted: Row, columns: Sequence[int], *, is_uncertain: bool
     ) -> str:
-        checked, names, part = self._checked(columns), self._names, self._part
-        assignments = [f"{names[n]} = {part(wanted, n)}" for n in checked]
+        checked, names = self._checked(columns), self._names
+        assignments = [f"{names[n]} = {wanted[n]}" for n in checked]
         # A column with ON UPDATE CURRENT_TIMESTAMP is assigned, so that TiDB does not set it.
         for n in sorted(self.automatic.difference(checked)):
             if n in columns:
-                value = f"IF({names[n]} <=> {part(current, n)}, {part(wanted, n)}, {names[n]})"
+                value = f"IF({names[n]} <=> {current[n]}, {wanted[n]}, {names[n]})"
             else:
                 value = names[n]
             assignments.append(f"{names[n]} = {value}")
@@ -341,33 +425,24 @@ class TableStatements:
                 " AND ".join(self._comparisons(current, each)) for each in (unchecked, others)
             )
             condition += f" AND ({same_times} OR NOT ({same_rest or 'TRUE'}))"
-        return f"UPDATE {self._source(current)} SET {', '.join(assignments)} WHERE {condition}"
+        return f"UPDATE {source} SET {', '.join(assignments)} WHERE {condition}"
 
     def _checked(self, columns: Sequence[int]) -> Sequence[int]:
         """Return `columns` without the ON UPDATE columns, unless no other column would remain."""
         return [n for n in columns if n not in self.automatic] or columns
 
     def _having(self, where: str, row: Row, columns: Iterable[int]) -> str:
-        return " AND ".join([where, *(f"{self._exact[n]} <=> {row[n]}" for n in columns)])
+        parts, tests = [where], self._tests
+        for n in columns:
+            parts += tests[n], row[n]
+        return "".join(parts)
 
     def _expecting(self, row: Row, columns: Iterable[int]) -> str:
         """Return a statement's condition: the row is there, and has its values in `columns`."""
-        return " AND ".join([f"{_CUT}{condition_of(row)}{_CUT}", *self._comparisons(row, columns)])
+        return self._having(f"{_CUT}-1{_CUT}", row, columns)
 
     def _comparisons(self, row: Row, columns: Iterable[int]) -> list[str]:
-        return [f"{self._exact[n]} <=> {self._part(row, n)}" for n in columns]
-
-    def _part(self, row: Row, n: int) -> str:
-        """Return a value, as a part of its own if a CASE among its column's values preserves it."""
-        literal = row[n]
-        if literal.startswith(f"{_JSON[0]}'") and literal.endswith(_JSON[1]):
-            return f"{_JSON[0]}{_CUT}{literal[len(_JSON[0]) : -len(_JSON[1])]}{_CUT}{_JSON[1]}"
-        if (digits := literal.lstrip("-")).isdigit():
-            is_plain = n in self.numeric and int(digits) < 1 << 63
-        else:
-            is_number = n in self.numeric and digits[0].isdigit()
-            is_plain = literal[0] == "'" or literal == NULL or is_number or n in self._binary
-        return f"{_CUT}{literal}{_CUT}" if is_plain else literal
+        return [f"{self._exact[n]} <=> {row[n]}" for n in columns]
 
 
 def _is_odd_date(literal: str) -> bool:

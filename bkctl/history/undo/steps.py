@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.history.scratch import Inserter
 from bkctl.history.undo.marks import MARK_SETTINGS
 from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
 
@@ -37,6 +38,9 @@ _NUMBER_BITS = 56
 # later undo does not take its unrelated deletes and inserts for moves.
 _MIXED, _ALONE = 3, 4
 _REVERTED = ("delete", "update", "insert", "overwritten")
+_STEPS = (
+    "SELECT number, step FROM steps WHERE number BETWEEN ? AND ? ORDER BY number, action, rowid"
+)
 _Remark = TypeVar("_Remark")
 
 
@@ -49,7 +53,7 @@ class Action(IntEnum):
     GUARD = 3
 
 
-class Values(Struct, frozen=True):
+class Values(Struct, frozen=True, gc=False):
     """A column's SQL literals before the change, after it, and now; None if the row is absent."""
 
     column: str
@@ -92,7 +96,7 @@ class Guard(Struct, frozen=True, array_like=True):
     needs_parent: bool
 
 
-class Step(Struct, frozen=True, array_like=True):
+class Step(Struct, frozen=True, gc=False, array_like=True):
     """One SQL statement of an undo. A row that moves needs two: a DELETE and an INSERT.
 
     - `source` and `row`: the table or partition, and the condition that selects the row.
@@ -142,7 +146,7 @@ class Step(Struct, frozen=True, array_like=True):
         return f"SET {', '.join(self.settings)}" if self.settings else ""
 
 
-class StatementGroup(Struct, frozen=True):
+class StatementGroup(Struct, frozen=True, gc=False):
     """Statements that must commit atomically. `size` counts them, without foreign key checks."""
 
     id: int
@@ -162,6 +166,18 @@ def in_transactions(groups: Iterable[StatementGroup]) -> Iterator[list[Statement
             batch, steps, total = [], 0, 0
     if batch:
         yield batch
+
+
+def _consecutive(groups: Iterable[StatementGroup]) -> Iterator[list[StatementGroup]]:
+    """Divide statement groups into short runs with consecutive IDs."""
+    run: list[StatementGroup] = []
+    for group in groups:
+        if run and (group.id != run[-1].id + 1 or len(run) == _PAGE_STEPS):
+            yield run
+            run = []
+        run.append(group)
+    if run:
+        yield run
 
 
 class UndoPlan:
@@ -208,26 +224,29 @@ class UndoPlan:
         steps, total = sum(e.size for e in groups), sum(e.stored_bytes for e in groups)
         return groups if steps <= _PAGE_STEPS and total <= _PAGE_BYTES else []
 
-    def add_group(self, steps: Iterable[Step]) -> None:
-        """Add and count the statements of rows that depend on each other, or of a single row."""
-        self._added += 1
-        actions, size, total, has_checks = set(), 0, 0, False
-        for step in steps:
-            stored = _ENCODER.encode(step)
-            row = self._added, int(step.action), stored
-            self.database.execute("INSERT INTO steps VALUES (?, ?, ?)", row)
-            total, has_checks = total + len(stored), has_checks or bool(step.check)
-            if step.action is not Action.GUARD:
-                actions.add(step.action)
-                size += 1
-            if step.outcome:
-                self.counts[step.table][step.outcome] += 1
-        if size:
-            kind = actions.pop() if len(actions) == 1 else _MIXED
-            id = (_ALONE if size > _PAGE_STEPS else kind) << _NUMBER_BITS | self._added
-            self.database.execute(
-                "INSERT INTO groups VALUES (?, ?, ?, ?)", (id, size, has_checks, total)
-            )
+    def add_groups(self, groups: Iterable[Iterable[Step]]) -> None:
+        """Add and count statements. A group is of one row, or of rows that depend on each other."""
+        new_steps, new_groups = Inserter(self.database, "steps"), Inserter(self.database, "groups")
+        guard = int(Action.GUARD)
+        for steps in groups:
+            number, kind, size, total, has_checks = self._added + 1, 0, 0, 0, 0
+            for step in steps:
+                stored, action = _ENCODER.encode(step), int(step.action)
+                new_steps.add((number, action, stored), len(stored))
+                total += len(stored)
+                if step.check:
+                    has_checks = 1
+                if action != guard:
+                    kind = _MIXED if size and action != kind else action
+                    size += 1
+                if step.outcome:
+                    self.counts[step.table][step.outcome] += 1
+            if size:
+                self._added = number
+                id = (_ALONE if size > _PAGE_STEPS else kind) << _NUMBER_BITS | number
+                new_groups.add((id, size, has_checks, total))
+        new_steps.flush()
+        new_groups.flush()
 
     def add_conflict(self, conflict: Conflict, *, is_counted: bool = True) -> None:
         """Add a conflict. Pass `is_counted=False` if its row is counted under another key."""
@@ -289,14 +308,14 @@ class UndoPlan:
     ) -> Iterator[list[tuple[StatementGroup, Step]]]:
         """Yield the statements of `groups` in execution order, in lists of limited size."""
         page, size, statements = list[tuple[StatementGroup, Step]](), 0, 0
-        query = "SELECT step FROM steps WHERE number = ? ORDER BY action, rowid"
-        for group in groups:
-            for (stored,) in self.database.execute(query, (group.id % (1 << _NUMBER_BITS),)):
+        for run in _consecutive(groups):
+            first = run[0].id % (1 << _NUMBER_BITS)
+            for number, stored in self.database.execute(_STEPS, (first, first + len(run) - 1)):
                 step = _STEP.decode(stored)
                 if size >= _PAGE_BYTES or (statements == _PAGE_STEPS and not step.guard):
                     yield page
                     page, size, statements = [], 0, 0
-                page.append((group, step))
+                page.append((run[number - first], step))
                 size, statements = size + len(stored), statements + (not step.guard)
         if page:
             yield page

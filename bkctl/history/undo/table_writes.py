@@ -6,12 +6,15 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.tso import compose
 from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable
+from bkctl.history.scratch import Inserter
 from bkctl.history.undo.decide import Author, Row, Write
 from bkctl.history.undo.row_ids import rows_by_original_id
 from bkctl.history.undo.statements import TableStatements
@@ -35,11 +38,13 @@ SCHEMA = """
     CREATE TABLE tenants (key, ts, identity, PRIMARY KEY (key, ts)) WITHOUT ROWID;
     CREATE TABLE by_identity (identity, ts, id, PRIMARY KEY (identity, ts)) WITHOUT ROWID;
     -- The keys that an earlier undo has left as they were, and that nobody else has written.
-    CREATE TABLE reverted_keys (key PRIMARY KEY) WITHOUT ROWID
+    CREATE TABLE reverted_keys (key PRIMARY KEY) WITHOUT ROWID;
+    -- Batches of writes whose values were already converted to SQL literals.
+    CREATE TABLE literals (batch)
 """
 _TABLES = (
     *("writes", "moves", "uncertain", "unrelated", "assumed", "hidden_changes"),
-    *("tenants", "by_identity", "reverted_keys"),
+    *("tenants", "by_identity", "reverted_keys", "literals"),
 )
 # This many recent commits indicate a running application, and not a few manual corrections.
 _BUSY_TRANSACTIONS, _BUSY_TIME = 10, compose(60_000)
@@ -47,11 +52,15 @@ _TENANT = """coalesce((
     SELECT identity FROM tenants WHERE tenants.key = w.key AND tenants.ts {} w.ts
     ORDER BY tenants.ts DESC LIMIT 1
 ), w.key)"""
-_WRITE = """w.ts, w.author, w.is_lock, EXISTS (SELECT 1 FROM uncertain WHERE uncertain.id = w.id),
-    w.id, w.txn, w.id IN hidden_changes, w.id IN unrelated, w.id IN assumed"""
+_WRITE = "w.id, w.ts, w.txn, w.author, w.is_lock"
 _IN_PLACE = f"""
     SELECT w.key, w.before, w.key, w.after, w.key, w.doubt, {_WRITE} FROM writes AS w ORDER BY id
 """
+_FLAGGED = " UNION ".join(
+    f"SELECT id FROM {name} WHERE id BETWEEN ?1 AND ?2"
+    for name in ("uncertain", "hidden_changes", "unrelated", "assumed")
+)
+_FLAGS = "SELECT ?1 IN hidden_changes, ?1 IN unrelated, ?1 IN assumed"
 _WITH_MOVES = f"""
     SELECT s.key, s.before, w.key, w.after, identity, max(s.doubt, w.doubt), {_WRITE}
     FROM by_identity CROSS JOIN writes AS w USING (id) LEFT JOIN moves ON target = w.id
@@ -60,19 +69,25 @@ _WITH_MOVES = f"""
 """
 
 
-class RowWrite(Struct, frozen=True, gc=False):
+class RowWrite(Struct, frozen=True, gc=False, array_like=True):
     """A write or lock, attributed to the row `identity` even if the row has changed its key.
 
-    Writes that may have swapped rows with each other share a token in `ties`.
+    `size` is the length of its stored values. Writes that may have swapped rows with each other
+    share a token in `ties`.
     """
 
+    id: int
     identity: bytes
     write: Write
     is_lock: bool
-    ties: Sequence[bytes]
     txn: int
-    is_unrelated: bool
-    is_assumed: bool
+    size: int
+    ties: Sequence[bytes] = ()
+    is_unrelated: bool = False
+    is_assumed: bool = False
+
+
+_BATCH = msgspec.msgpack.Decoder(list[RowWrite])
 
 
 class TableWrites:
@@ -83,7 +98,9 @@ class TableWrites:
 
     def __init__(self, database: sqlite3.Connection, sql: TableStatements) -> None:
         self.database, self.sql = database, sql
-        self._has_undo = False
+        self._last_id, self._is_decoded = 0, False
+        self.has_undo = False
+        """Whether an earlier undo has restored the original values of any key."""
         self.has_moves = False
         """Whether any row has moved; known once `by_row` has started."""
         for name in _TABLES:
@@ -95,45 +112,40 @@ class TableWrites:
         """Add the writes to a table or partition that its newest definition can decode."""
         usable = (each for each in part.definitions if not part.describe_exchange(each))
         since = 0 if history.is_net else next(usable).since
-        self.database.executemany(
-            "INSERT INTO writes VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-            self._records(history, part, since, author_of),
-        )
-
-    def _records(
-        self,
-        history: History,
-        part: PhysicalTable,
-        since: int,
-        author_of: Callable[[Version], Author],
-    ) -> Iterator[tuple[object, ...]]:
+        writes = Inserter(self.database, "writes")
         read = rows_by_original_id if self.sql.has_substitutes else changed_rows
+        selected, other, undo = Author
         for row in read(history, part):
-            value, doubt, author, is_written = row.before, row.doubt, Author.OTHER, False
+            value, doubt, author, is_written = row.before, row.doubt, other, False
             original: list[bytes | None] = []
             is_overwritten = False
             for version in row.versions:
-                common = row.key, version.commit_ts, version.start_ts, author_of(version)
+                own, ts = author_of(version), version.commit_ts
+                common = self._last_id + 1, row.key, ts, version.start_ts, int(own)
                 if version.is_lock:
                     if is_written or value is None:
-                        yield *common, True, value is None, None, None, ""
+                        self._last_id += 1
+                        writes.add((*common, 1, int(value is None), None, None, ""))
                     continue
-                before, value, author = value, version.value, common[-1]
-                if version.commit_ts >= since:
-                    is_written = True
-                    yield *common, False, before is None and value is None, before, value, doubt
-                if author is Author.SELECTED and not original:
+                before, value, author = value, version.value, own
+                if ts >= since:
+                    is_written, is_vacant = True, before is None and value is None
+                    self._last_id += 1
+                    size = len(before or b"") + len(value or b"")
+                    writes.add((*common, 0, int(is_vacant), before, value, doubt), size)
+                if author is selected and not original:
                     original.append(before)
-                is_overwritten |= author is Author.OTHER and bool(original)
+                is_overwritten |= author is other and bool(original)
                 doubt = ""
-            if author is Author.UNDO and original == [value] and not is_overwritten:
-                self._has_undo = True
+            if author is undo and original == [value] and not is_overwritten:
+                self.has_undo = True
                 self.database.execute("INSERT INTO reverted_keys VALUES (?)", (row.key,))
+        writes.flush()
 
     def is_reverted(self, keys: Iterable[bytes]) -> bool:
         """Return whether an earlier undo has restored the original values of all `keys`."""
         query = "SELECT 1 FROM reverted_keys WHERE key = ?"
-        return self._has_undo and all(
+        return self.has_undo and all(
             self.database.execute(query, (key,)).fetchone() for key in keys
         )
 
@@ -154,7 +166,8 @@ class TableWrites:
         `query` must first select the key and stored value of the old row, then of the new row.
         """
         for batch in self.batches(query):
-            yield from self._decode(batch)
+            for each, (before, after) in zip(batch, self._decode(batch), strict=True):
+                yield before, after, each[4:]
 
     def batches(self, query: str) -> Iterator[Sequence[Sequence[Any]]]:
         """Run `query` on the scratch database, and yield its records in batches of limited size.
@@ -172,25 +185,61 @@ class TableWrites:
         if batch:
             yield batch
 
-    def _decode(
-        self, batch: Sequence[Sequence[Any]]
-    ) -> Iterator[tuple[Row | None, Row | None, Sequence[Any]]]:
-        images = {(each[n], each[n + 1]): None for each in batch for n in (0, 2) if each[n + 1]}
-        rows = dict(zip(images, self.sql.decode(list(images)), strict=True)) if images else {}
-        for each in batch:
-            yield rows.get((each[0], each[1])), rows.get((each[2], each[3])), each[4:]
+    def decode_ahead(self) -> Iterator[list[RowWrite]]:
+        """Yield all writes in batches, and keep their SQL literals for `by_row`."""
+        for batch in self._row_writes(_IN_PLACE):
+            stored = msgspec.msgpack.encode(batch)
+            self.database.execute("INSERT INTO literals VALUES (?)", (stored,))
+            yield batch
+        self._is_decoded = True
 
     def by_row(self) -> Iterator[RowWrite]:
         """Yield the writes grouped by row and in commit order, following rows that changed key."""
+        run = self.database.execute
         self.has_moves = self._follow_moves()
-        for before, after, rest in self.decoded(_WITH_MOVES if self.has_moves else _IN_PLACE):
-            identity, doubt, ts, author, is_lock, is_uncertain, id, txn, hides, *flags = rest
-            ties = []
-            if is_uncertain:
-                found = self.database.execute("SELECT token FROM uncertain WHERE id = ?", (id,))
-                ties = [token for (token,) in found]
-            write = Write(ts, author, before, after, bool(is_uncertain), doubt, bool(hides))
-            yield RowWrite(identity, write, bool(is_lock), ties, txn, *map(bool, flags))
+        if self.has_moves:
+            for batch in self._row_writes(_WITH_MOVES):
+                yield from map(self._with_findings, batch)
+        else:
+            stored = (_BATCH.decode(each) for (each,) in run("SELECT batch FROM literals"))
+            for batch in stored if self._is_decoded else self._row_writes(_IN_PLACE):
+                if flagged := {id for (id,) in run(_FLAGGED, (batch[0].id, batch[-1].id))}:
+                    yield from (self._with_findings(e) if e.id in flagged else e for e in batch)
+                else:
+                    yield from batch
+        run("DELETE FROM literals")
+
+    def _with_findings(self, each: RowWrite) -> RowWrite:
+        """Return a write with the results of the searches for moves and for dropped columns."""
+        run, id = self.database.execute, (each.id,)
+        ties = [token for (token,) in run("SELECT token FROM uncertain WHERE id = ?", id)]
+        hides, is_unrelated, is_assumed = map(bool, run(_FLAGS, id).fetchone())
+        write = replace(each.write, is_uncertain=bool(ties), changes_dropped_column=hides)
+        return replace(
+            each, write=write, ties=ties, is_unrelated=is_unrelated, is_assumed=is_assumed
+        )
+
+    def _row_writes(self, query: str) -> Iterator[list[RowWrite]]:
+        for batch in self.batches(query):
+            found = []
+            for record, (before, after) in zip(batch, self._decode(batch), strict=True):
+                _, old, _, new, identity, doubt, id, ts, txn, author, is_lock = record
+                write = Write(ts, author, before, after, False, doubt)
+                size = len(old or b"") + len(new or b"")
+                found.append(RowWrite(id, identity, write, is_lock == 1, txn, size))
+            yield found
+
+    def _decode(self, batch: Sequence[Sequence[Any]]) -> Iterator[tuple[Row | None, Row | None]]:
+        """Return the old and the new row of each record. A repeated image is decoded once."""
+        images: list[tuple[bytes, bytes]] = []
+        places, last = [], None
+        for each in batch:
+            for image in (each[0], each[1]), (each[2], each[3]):
+                if image[1] and image != last:
+                    images.append(last := image)
+                places.append(len(images) if image[1] else 0)
+        rows = map([None, *(self.sql.decode(images) if images else ())].__getitem__, places)
+        return zip(rows, rows, strict=True)
 
     def _follow_moves(self) -> bool:
         """Attribute each write to a row across key changes. Return whether any row has moved."""

@@ -98,12 +98,12 @@ _ZERO_TIME = "0000-00-00 00:00:00"
 _BLOB, _LONG_BLOB, _JSON = 252, 251, 245
 _TOKEN = re.compile(r"`[^`]*`|'(?:[^'\\]|\\.)*'|[()]", re.DOTALL)
 _ONLY_IN_MYSQL = re.compile("_0900_|gb18030")
-_ESCAPED = str.maketrans({"\\": "\\\\", "'": "''", "\0": "\\0", "\n": "\\n", "\r": "\\r"})
 
 
 def string_literal(text: str) -> str:
     """Return `text` as a quoted and escaped SQL string literal."""
-    return "'" + text.translate(_ESCAPED) + "'"
+    text = text.replace("\\", "\\\\").replace("'", "''").replace("\0", "\\0")
+    return "'" + text.replace("\n", "\\n").replace("\r", "\\r") + "'"
 
 
 def conditional(marker: str, text: str) -> str:

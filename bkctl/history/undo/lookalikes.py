@@ -1,0 +1,72 @@
+"""Finds the updates that may have passed values to other updates of their transaction.
+
+Such an update loses a content that another one gains, or changes a column from A to B where another
+one changes it from B to A. Most updates do neither, and need no further search for moves.
+
+Two Bloom filters of limited size hold what was lost and gained. They miss no such update, and their
+false positives only cost time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import compress
+from operator import ne
+
+import numpy as np
+
+from bkctl.codec.strings import I64, U8, Mask
+from bkctl.history.undo.decide import picker
+from bkctl.history.undo.table_writes import RowWrite, TableWrites
+
+SCHEMA = """
+    CREATE TABLE lookalikes (id INTEGER PRIMARY KEY);
+    -- For a batch of updates, an array of their IDs and the hashes of what they lose and gain.
+    CREATE TABLE hashes (batch)
+"""
+TABLES = ("lookalikes", "hashes")
+_BITS_PER_WRITE, _MOST_FILTER_BYTES = 512, 16 << 20
+
+
+class _BloomFilter:
+    def __init__(self, writes: int) -> None:
+        self._bits = np.zeros(min(writes * _BITS_PER_WRITE // 8, _MOST_FILTER_BYTES), np.uint8)
+
+    def add(self, hashes: I64) -> None:
+        np.bitwise_or.at(self._bits, *self._places(hashes))
+
+    def may_have(self, hashes: I64) -> Mask:
+        places, masks = self._places(hashes)
+        return np.asarray(self._bits[places] & masks, np.bool_)
+
+    def _places(self, hashes: I64) -> tuple[I64, U8]:
+        return (hashes >> 3) % len(self._bits), (1 << (hashes & 7)).astype(np.uint8)
+
+
+def find_lookalikes(writes: TableWrites) -> None:
+    """Store the IDs of the updates that may have passed on values in the table `lookalikes`."""
+    database = writes.database
+    (count,) = database.execute("SELECT max(id) FROM writes").fetchone()
+    all_lost, all_gained = _BloomFilter(count), _BloomFilter(count)
+    for batch in writes.decode_ahead():
+        hashes = _hashes(batch, writes.sql.content)
+        all_lost.add(hashes[:, 1])
+        all_gained.add(hashes[:, 2])
+        database.execute("INSERT INTO hashes VALUES (?)", (hashes.tobytes(),))
+    for (stored,) in database.execute("SELECT batch FROM hashes"):
+        ids, lost, gained = np.frombuffer(stored, np.int64).reshape(-1, 3).T
+        found = ids[all_gained.may_have(lost) | all_lost.may_have(gained)]
+        database.executemany("INSERT OR IGNORE INTO lookalikes VALUES (?)", zip(found.tolist()))
+    database.execute("DELETE FROM hashes")
+
+
+def _hashes(batch: Iterable[RowWrite], content: Sequence[int]) -> I64:
+    """Return (ID, lost, gained) for the content of each update, and for each changed column."""
+    content_of, places, found = picker(content), range(len(content)), list[int]()
+    for each in batch:
+        if (before := each.write.before) and (after := each.write.after):
+            id, txn, old, new = each.id, each.txn, content_of(before), content_of(after)
+            found += id, hash((txn, old)), hash((txn, new))
+            for n in compress(places, map(ne, old, new)):
+                found += id, hash((txn, n, old[n], new[n])), hash((txn, n, new[n], old[n]))
+    return np.array(found, np.int64).reshape(-1, 3)
