@@ -5,6 +5,7 @@ from __future__ import annotations
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence, Set
 from enum import IntEnum
+from functools import lru_cache
 
 from msgspec import Struct
 
@@ -39,7 +40,8 @@ class Role(IntEnum):
 Token = tuple[Role, bytes]
 _FOREIGN = Role.PARENT, Role.CHILD
 _NO_TOKENS = frozenset[Token]()
-_RECENT_ROWS = 4
+_CACHED_VERSIONS = 4
+_quoted = lru_cache(256)(quoted)
 
 
 class Reference(Struct, frozen=True):
@@ -130,6 +132,10 @@ class Constraints:
                 found[n] = {*found[n], (Role.UNIQUE, key_of(row))}
         return found
 
+    def may_change(self, rows: Iterable[Row | None]) -> bool:
+        """Return whether the versions `rows` of a row can have different tokens."""
+        return len({row and self._inputs_of(row) for row in rows}) > 1
+
     def lost_references(self, before: Row | None, after: Row | None) -> set[Token]:
         """Return the foreign key values, as tokens, that the row `before` has and `after` lacks."""
         if not self._foreign or before is None:
@@ -142,6 +148,8 @@ class Constraints:
 
         Each check comes with a query that returns a row if the check passes.
         """
+        if current and wanted and self._inputs_of(current) == self._inputs_of(wanted):
+            return
         for each in self._foreign:
             row, other = (wanted, current) if each.role is Role.CHILD else (current, wanted)
             held = row and self._entry(each, row)
@@ -163,7 +171,7 @@ class Constraints:
             return _NO_TOKENS
         # The versions of a row mostly agree in these values.
         if (found := self._recent.get(inputs := self._inputs_of(row))) is None:
-            if len(self._recent) == _RECENT_ROWS:
+            if len(self._recent) == _CACHED_VERSIONS:
                 self._recent.clear()
             found = self._recent[inputs] = {
                 (entry[0], digest(each.name, entry[1]))
@@ -190,8 +198,7 @@ class Constraints:
 
 
 def _equal(columns: Sequence[str], values: Sequence[str]) -> str:
-    pairs = zip(columns, values, strict=True)
-    return " AND ".join(f"{quoted(name)} = {value}" for name, value in pairs)
+    return " AND ".join(map("{} = {}".format, map(_quoted, columns), values))
 
 
 def _finding(guard: Guard) -> str:

@@ -30,8 +30,9 @@ _SCHEMA = """
     CREATE TABLE decided (batch);
     -- `part` numbers the groups. A row has a `blocked` reason if it is left alone entirely.
     CREATE TABLE affected (
-        id INTEGER PRIMARY KEY, since, is_obstacle, is_uncertain, part, blocked, outcome
+        id INTEGER PRIMARY KEY, since, is_obstacle, is_uncertain, part, blocked
     );
+    CREATE TABLE grouped (id INTEGER PRIMARY KEY, outcome);
     CREATE INDEX by_part ON affected (part) WHERE part NOT NULL;
     -- Whether a row has a token before the selected writes, after them, now, and as wanted.
     CREATE TABLE tokens (
@@ -78,6 +79,10 @@ _FILL_GROUP = """
         UNION SELECT CASE WHEN ties.id = node THEN token ELSE ties.id END
         FROM walk JOIN ties ON ties.id = node OR token = node
     ) UPDATE affected SET part = :id WHERE id IN walk
+"""
+_NEXT_TIED = """
+    SELECT id FROM ties CROSS JOIN affected USING (id) WHERE ties.id > ? AND part IS NULL
+    ORDER BY ties.id LIMIT 1
 """
 _TAKERS = "SELECT own.id FROM final AS own WHERE own.is_reverted AND own.role = {:d} AND {}"
 _CHECKS = {
@@ -135,7 +140,7 @@ _RESULTS = """
 """
 _GROUPED = """
     SELECT outcome, part, blocked, id IN donors FROM affected INDEXED BY by_part
-    WHERE part NOT NULL ORDER BY part, id
+    CROSS JOIN grouped USING (id) WHERE part NOT NULL ORDER BY part, id
 """
 _EXCLUDED_CASCADES = f"""
     SELECT DISTINCT excluded_table FROM losses AS own
@@ -157,6 +162,11 @@ class DecidedRow(Struct, frozen=True, gc=False, array_like=True):
     time_zone: str = UTC
     assumptions: Sequence[str] = ()
 
+    @property
+    def states(self) -> tuple[Row | None, ...]:
+        """The row before the writes to revert, after them, now, and after the undo."""
+        return self.before, self.after, self.current, self.decision.wanted
+
 
 class CandidateRow(Struct, frozen=True, gc=False):
     """A row to revert. `since` is the commit time of its first write to revert.
@@ -173,6 +183,12 @@ class CandidateRow(Struct, frozen=True, gc=False):
 def sole_reversal(table: str, before: Row | None, after: Row | None) -> DecidedRow:
     """Return the decision for a row whose only write is to be reverted: it becomes `before`."""
     return DecidedRow(table, before, after, after, RowDecision(before))
+
+
+class _Other(Struct, frozen=True, gc=False):
+    """A stored decision that is no `sole_reversal`."""
+
+    outcome: DecidedRow
 
 
 class DependencyResult(Struct, frozen=True, gc=False):
@@ -213,7 +229,7 @@ class Dependencies:
             outcome = row.outcome
             sole = outcome.table, outcome.before, outcome.after
             is_sole = outcome == sole_reversal(*sole)
-            batch.append((row.id, sole, None) if is_sole else (row.id, None, outcome))
+            batch.append((row.id, sole if is_sole else _Other(outcome)))
             if have_tokens or row.is_exchanged:
                 decision = outcome.decision
                 # A row that another client has reverted stops only those that are not reverted yet.
@@ -223,6 +239,14 @@ class Dependencies:
                 self._affected.add((row.id, row.since, obstacle, int(is_uncertain)))
         if batch:
             self._database.execute("INSERT INTO decided VALUES (?)", (_ENCODER.encode(batch),))
+
+    def outcomes(self) -> Iterator[list[tuple[int, DecidedRow]]]:
+        """Yield the IDs and decisions of the rows that were added so far, in batches."""
+        for (stored,) in self._database.execute("SELECT batch FROM decided"):
+            yield [
+                (id, sole_reversal(*each) if isinstance(each, tuple) else each.outcome)
+                for id, each in _BATCH.decode(stored)
+            ]
 
     def add_tokens(self, id: int, states: Sequence[Set[Token]]) -> None:
         """Record a row's unique values and foreign key values in each of four `states`.
@@ -284,27 +308,26 @@ class Dependencies:
             run("DELETE FROM ties WHERE id IN (SELECT id FROM affected WHERE blocked NOT NULL)")
             run("UPDATE affected SET part = NULL")
             self._number_groups()
-        for (stored,) in run("SELECT batch FROM decided"):
-            batch = _BATCH.decode(stored)
+        grouped = Inserter(self._database, "grouped")
+        for batch in self.outcomes():
             results = {id: rest for id, *rest in run(_RESULTS, (batch[0][0], batch[-1][0]))}
-            for id, sole, other in batch:
-                outcome = sole_reversal(*sole) if sole else other
-                assert outcome is not None
+            for id, outcome in batch:
                 part, blocked, is_donor = results.get(id, (None, None, False))
                 if part is None:
                     yield DependencyResult(outcome, 0, blocked, bool(is_donor))
                 else:
-                    update = "UPDATE affected SET outcome = ? WHERE id = ?"
-                    run(update, (_ENCODER.encode(outcome), id))
+                    stored = _ENCODER.encode(outcome)
+                    grouped.add((id, stored), len(stored))
+        grouped.flush()
         run("DELETE FROM decided")
         for outcome, part, blocked, is_donor in run(_GROUPED):
             yield DependencyResult(_OUTCOME.decode(outcome), part, blocked, bool(is_donor))
 
     def _number_groups(self) -> None:
-        run = self._database.execute
-        for (id,) in run("SELECT DISTINCT id FROM ties ORDER BY id"):
-            if run("SELECT 1 FROM affected WHERE id = ? AND part IS NULL", (id,)).fetchone():
-                run(_FILL_GROUP, {"id": id})
+        run, id = self._database.execute, 0
+        while found := run(_NEXT_TIED, (id,)).fetchone():
+            (id,) = found
+            run(_FILL_GROUP, {"id": id})
 
     def _block_violations(self) -> int:
         return sum(
@@ -317,6 +340,4 @@ class Dependencies:
 
 _ENCODER, _OUTCOME = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(DecidedRow)
 # A row has its ID, and either the arguments of `sole_reversal`, which are shorter, or its decision.
-_BATCH = msgspec.msgpack.Decoder(
-    list[tuple[int, tuple[str, Row | None, Row | None] | None, DecidedRow | None]]
-)
+_BATCH = msgspec.msgpack.Decoder(list[tuple[int, tuple[str, Row | None, Row | None] | _Other]])

@@ -14,21 +14,25 @@ from a unique index, or from a column that links many rows, and at least half of
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from hashlib import blake2b
 
 import msgspec
 
 from bkctl.export.formats.value_literals import NULL
+from bkctl.history.scratch import Inserter
+from bkctl.history.undo.decide import picker
 from bkctl.history.undo.table_writes import TableWrites
 
 MANY = 8
 """The number of rows from which equal values are not taken for a coincidence."""
 
+_MOST_UNHASHED = 24
+
 SCHEMA = """
     -- The transactions to examine, with their numbers of writes and of possible links.
     CREATE TABLE examined (txn INTEGER PRIMARY KEY, size, most_links);
-    -- `n` is the position of a column, or is negative for a unique index.
+    -- `n` is the position of a column, or is negative for a unique index. A short value is its
+    -- own digest.
     CREATE TABLE occurrences (txn INTEGER, n INTEGER, digest, source, target, is_update);
     CREATE TABLE distinctive (
         txn INTEGER, n INTEGER, source INTEGER, target INTEGER, from_update, to_update
@@ -105,7 +109,7 @@ def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
     database = writes.database
     if not database.execute("SELECT 1 FROM examined").fetchone():
         return
-    database.executemany("INSERT INTO occurrences VALUES (?, ?, ?, ?, ?, ?)", _occurrences(writes))
+    _add_occurrences(writes)
     database.executescript(f"{_SCORE}; {_FIND_STAYED}")
     if not is_net:
         database.executescript(_FIND_PAIRS)
@@ -116,14 +120,20 @@ def digest(*parts: object) -> bytes:
     return blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
 
-def _occurrences(writes: TableWrites) -> Iterator[tuple[object, ...]]:
+def _add_occurrences(writes: TableWrites) -> None:
     indexes = writes.sql.unique_indexes()
     parts = [*enumerate(indexes, -len(indexes))]
     parts += ((n, [n]) for n in writes.sql.content if [n] not in indexes)
+    pickers = [(n, picker(columns)) for n, columns in parts]
+    occurrences = Inserter(writes.database, "occurrences")
     for before, after, (id, txn) in writes.decoded(_WRITES):
-        for n, columns in parts:
-            old, new = ([row[each] for each in columns] if row else [] for row in (before, after))
+        is_update = int(bool(before and after))
+        for n, pick in pickers:
+            old, new = pick(before) if before else (), pick(after) if after else ()
             sides = [(old, id, id)] if old == new else [(old, id, None), (new, None, id)]
             for values, source, target in sides:
                 if values and NULL not in values:
-                    yield txn, n, digest(values), source, target, bool(before and after)
+                    is_short = len(values) == 1 and len(values[0]) <= _MOST_UNHASHED
+                    value = values[0] if is_short else digest(values)
+                    occurrences.add((txn, n, value, source, target, is_update))
+    occurrences.flush()

@@ -27,8 +27,6 @@ reverted only together and only if nobody has written them since, in these cases
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from bkctl.history.scratch import Inserter
 from bkctl.history.undo import evidence, lookalikes
 from bkctl.history.undo.decide import Author, differing, picker
@@ -219,7 +217,7 @@ def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> 
     database.executescript(
         _LINK.format(is_possible=is_possible, scope=scope, other=int(Author.OTHER))
     )
-    database.executemany("INSERT INTO cells VALUES (?, ?, ?, 0)", _cells(writes))
+    _add_cells(writes)
     database.execute(_TIE_CELLS)
 
 
@@ -241,10 +239,12 @@ def _add_contents(writes: TableWrites, condition: str) -> None:
     cells.flush()
 
 
-def _cells(writes: TableWrites) -> Iterator[tuple[object, ...]]:
+def _add_cells(writes: TableWrites) -> None:
+    cells = Inserter(writes.database, "cells")
     for before, after, (id, txn) in writes.decoded(_MIXED):
         for n in writes.sql.content:
             if before is None or after is None or before[n] != after[n]:
-                for row, is_gained in ((before, False), (after, True)):
+                for row, is_gained in ((before, 0), (after, 1)):
                     if row is not None:
-                        yield digest(txn, n, row[n]), id, is_gained
+                        cells.add((digest(txn, n, row[n]), id, is_gained, 0))
+    cells.flush()

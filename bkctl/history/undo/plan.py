@@ -32,7 +32,6 @@ from bkctl.history.undo.decide import (
     MAYBE_WRITTEN,
     ROW_DELETED,
     Author,
-    Row,
     RowDecision,
     RowHistory,
 )
@@ -71,7 +70,8 @@ _ONLY_LOCKED = (
 )
 _ASSUMED = Routine('the lines that start with "assumed" say what the stored data cannot prove')
 _MOST_NAMES = 3
-_SELECTED = int(Author.SELECTED)
+# Looking up the member of an enum is slow in a loop over rows.
+_SELECTED, _GUARD = Author.SELECTED, Action.GUARD
 _BATCH_ROWS, _BATCH_BYTES = 512, 256 << 10
 _NOT_REPEATED = (
     "no later statement would have changed or used the rows that are {}, had it seen their old "
@@ -165,6 +165,7 @@ class _Planner:
         self._whereabouts = Whereabouts(plan.database)
         self._statements: dict[str, TableStatements] = {}
         self._ids = count(1)
+        self._needs_tokens = False
 
     def run(self, changed: dict[str, list[PhysicalTable]]) -> None:
         """Plan the undo of the `changed` tables, respecting their foreign keys to other tables."""
@@ -232,7 +233,7 @@ class _Planner:
 
     def _author(self, version: Version) -> Author:
         if self._request.selects(version):
-            return Author.SELECTED
+            return _SELECTED
         return Author.UNDO if version.start_ts in self._marked else Author.OTHER
 
     def _read_table(self, parts: Sequence[PhysicalTable], *, is_reverted: bool) -> bool:
@@ -276,8 +277,11 @@ class _Planner:
                 )
                 is_selected |= bool(row.since)
                 if not row.since or not is_reverted:
-                    states = [row.current] * 4
-                    self._add_states(writes, constraints, id, states, is_exchanged=is_exchanged)
+                    if is_exchanged:
+                        where = condition_of(row.current) if row.current else None
+                        self._whereabouts.add_row(id, sql.name, where, None)
+                    tokens = constraints.tokens([row.current], is_moved=writes.has_moves)
+                    self._dependencies.add_tokens(id, tokens * 4)
                     continue
                 candidate = CandidateRow(id, row.since, self._decide(writes, row), is_exchanged)
                 size += sum(map(len, chain(row.before or (), row.after or (), row.current or ())))
@@ -409,41 +413,31 @@ class _Planner:
     def _add_outcomes(
         self, writes: TableWrites, constraints: Constraints, rows: Sequence[CandidateRow]
     ) -> None:
-        have_tokens = writes.has_moves or not constraints.is_empty
-        self._dependencies.add_outcomes(rows, have_tokens=have_tokens)
+        """Add decided rows to the dependency graph, with their unique and foreign key values."""
+        dependencies, is_moved = self._dependencies, writes.has_moves
+        have_tokens = is_moved or not constraints.is_empty
+        # As long as no row to revert gains or loses a token, none can depend on another's.
+        if have_tokens and not self._needs_tokens:
+            self._needs_tokens = is_moved or any(
+                each.outcome.decision.is_uncertain or constraints.may_change(each.outcome.states)
+                for each in rows
+            )
+            batches = dependencies.outcomes() if self._needs_tokens else ()
+            for id, outcome in chain.from_iterable(batches):
+                earlier = self._constraints[outcome.table]
+                dependencies.add_tokens(id, earlier.tokens(outcome.states, is_moved=False))
+        dependencies.add_outcomes(rows, have_tokens=have_tokens)
         for row in rows:
-            if not have_tokens and not row.is_exchanged:
-                continue
             outcome = row.outcome
-            states = [outcome.before, outcome.after, outcome.current, outcome.decision.wanted]
-            is_lost = bool(outcome.decision.reason) and not outcome.is_overwritten
-            lost_at = row.since if is_lost else None
-            self._add_states(
-                writes, constraints, row.id, states, lost_at, is_exchanged=row.is_exchanged
-            )
-
-    def _add_states(
-        self,
-        writes: TableWrites,
-        constraints: Constraints,
-        id: int,
-        states: Sequence[Row | None],
-        lost_at: int | None = None,
-        *,
-        is_exchanged: bool,
-    ) -> None:
-        """Record a row's unique values and foreign key values in the dependency graph.
-
-        `states` has the row before the writes to revert, after them, now, and after the undo.
-        `is_exchanged` means that a later transaction may have swapped the row with another row.
-        `lost_at` is then the time of the change to revert, if the row has a conflict.
-        """
-        if is_exchanged:
-            last = states[-1] or states[-2]
-            self._whereabouts.add_row(
-                id, writes.sql.name, condition_of(last) if last else None, lost_at
-            )
-        self._dependencies.add_tokens(id, constraints.tokens(states, is_moved=writes.has_moves))
+            if have_tokens and self._needs_tokens:
+                tokens = constraints.tokens(outcome.states, is_moved=is_moved)
+                dependencies.add_tokens(row.id, tokens)
+            if row.is_exchanged:
+                last = outcome.decision.wanted or outcome.current
+                where = condition_of(last) if last else None
+                is_lost = bool(outcome.decision.reason) and not outcome.is_overwritten
+                lost_at = row.since if is_lost else None
+                self._whereabouts.add_row(row.id, outcome.table, where, lost_at)
 
     def _steps(self, verdict: DependencyResult) -> list[Step]:
         """Return the statements that revert a row, and add its conflict, if any, to the plan."""
@@ -490,9 +484,10 @@ class _Planner:
             steps = [replace(each, counted_as=counted_as) for each in steps]
         # Foreign keys are not checked by TiDB, and other clients may write after the planning.
         if (constraints := self._constraints[sql.name]).has_foreign_keys:
-            check = replace(steps[-1], action=Action.GUARD, parts=(), outcome="")
-            for query, guard in constraints.guards(current, wanted):
-                steps.append(replace(check, check=query, guard=guard))
+            steps += [
+                replace(steps[-1], action=_GUARD, parts=(), check=query, outcome="", guard=guard)
+                for query, guard in constraints.guards(current, wanted)
+            ]
         return steps
 
     def _add_hints(self, verdict: DependencyResult) -> None:

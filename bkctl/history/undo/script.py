@@ -119,12 +119,12 @@ def _transaction(pages: Iterable[_Page], *, is_atomic: bool) -> Iterator[str]:
 
 
 def _step_lines(step: Step) -> Iterator[str]:
-    if step.statement:
+    if statement := step.statement:
         count = _COUNT
         if step.lenient_check:
             doubt = bytes_literal(f" AND EXISTS ({step.lenient_check})".encode())
             count += f", @doubts = IF({_HAS_WARNED}, CONCAT(@doubts, {doubt}), @doubts)"
-        yield from _lines(step.statement, count)
+        yield from _lines(statement, count)
     if step.check:
         yield from _lines(f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR)
 

@@ -317,9 +317,11 @@ class TableStatements:
 
     def _with_mode(self, step: Step, row: Row, written: Row | None, columns: Sequence[int]) -> Step:
         """Return `step` with the SQL mode and the checks that it needs to leave `written`."""
-        needs_lenient = any(
-            one and _is_odd_date(one[n]) for n in self._dates for one in (row, written)
-        ) or any(written and written[n] == INVALID_ENUM and n in columns for n in self._enums)
+        needs_lenient = False
+        for n in self._dates:
+            needs_lenient |= _is_odd_date(row[n]) or bool(written and _is_odd_date(written[n]))
+        for n in self._enums:
+            needs_lenient |= bool(written and written[n] == INVALID_ENUM and n in columns)
         # No check would notice that a lenient mode has cut a generated value that is unknown.
         is_known = not written or UNKNOWN_VALUE not in written
         if needs_lenient or (self.expressions.has_row_expressions and is_known):

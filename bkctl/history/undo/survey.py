@@ -135,7 +135,8 @@ def survey(
                     lacks_history |= version.commit_ts <= part.loaded_until
                     size = size or _plan_bytes(len(value or b""), len(version.value or b""))
                     is_restored |= version.commit_ts < restored_ts
-                    found.txns.update(request.txns & {version.start_ts})
+                    if request.txns:
+                        found.txns.add(version.start_ts)
                 value = version.value
             found.plan_bytes += size
         found.is_changed |= bool(definitions)

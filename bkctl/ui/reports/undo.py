@@ -48,11 +48,10 @@ def print_script(
     """
     sys.stdout.flush()
 
-    def write(line: str) -> None:
-        sys.stdout.buffer.write(f"{line}\n".encode())
+    write = sys.stdout.buffer.write
 
     def comment(text: str) -> None:
-        write(f"-- {printable(text)}")
+        write(f"-- {printable(text)}\n".encode())
 
     for line in chain(title.splitlines(), summary_lines(plan, is_applied=False)):
         comment(line)
@@ -62,8 +61,9 @@ def print_script(
         comment(f"damage remains in {table}: {damage}")
     for line in _row_lines(plan):
         comment(line)
+    prefix = "-- uncertain: " if is_uncertain else ""
     for statement in script(plan, is_atomic=is_atomic):
-        write(f"-- uncertain: {statement};" if is_uncertain else f"{statement};")
+        write(f"{prefix}{statement};\n".encode())
 
 
 def print_result(page: Page, plan: UndoPlan) -> None:
