@@ -30,15 +30,15 @@ _TABLES = {
 _rounds = count()
 
 
-def load(sql: Session) -> None:
-    """Create the tables, and fill the two large ones."""
+def load(sql: Session, size: int = SIZE) -> None:
+    """Create the tables, and fill the two large ones with `size` bytes."""
     rng = random.Random(0)
     sql.run("CREATE DATABASE shop")
     for name, definition in _TABLES.items():
         sql.run(f"CREATE TABLE shop.{name} {definition}")
-    _insert(sql, "files", _pieces(rng, SIZE * 4 // 5))
-    sizes = [300] * SMALL_MAILS + [60_000] * LARGE_MAILS
-    _insert(sql, "mail", ((id, 0, rng.randbytes(size)) for id, size in enumerate(sizes)))
+    _insert(sql, "files", _pieces(rng, size * 4 // 5))
+    sizes = [300] * SMALL_MAILS + [60_000] * (LARGE_MAILS * size // SIZE)
+    _insert(sql, "mail", ((id, 0, rng.randbytes(each)) for id, each in enumerate(sizes)))
 
 
 def change(sql: Session) -> None:
