@@ -80,9 +80,12 @@ def lower() -> None:
     _may_lower = False
     for thread in _threads():
         # The thread may have ended, or a sandbox may forbid the call.
-        with contextlib.suppress(ProcessLookupError, PermissionError):
+        with contextlib.suppress(OSError):
             if os.getpriority(os.PRIO_PROCESS, thread) < NICE:
                 os.setpriority(os.PRIO_PROCESS, thread, NICE)
+            # It keeps its share, but preempts none of TiKV's threads when its read has finished.
+            if sys.platform == "linux" and os.sched_getscheduler(thread) == os.SCHED_OTHER:
+                os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
         _lower_io(thread)
     # The kernel may have no autogroups, or a sandbox may forbid the change.
     with contextlib.suppress(OSError):

@@ -169,6 +169,7 @@ def _describe_process() -> Callable[[Any], Iterator[Any]]:
         threads = map(int, os.listdir("/proc/self/task"))
         yield {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads}
         yield ctypes.CDLL(None).syscall(priority._IOPRIO_CALLS[os.uname().machine][1], 1, 0)
+        yield os.sched_getscheduler(0)
         yield heartbeat.is_cancelled()
 
     return describe
@@ -186,8 +187,10 @@ def test_only_child_processes_lower_their_priority(
     helper = Helper(_describe_process, "test")
     with snapshot.StoreSnapshot(locate(store, None), priority=Priority(choice)) as view:
         begin_reading(view.db_dir)
-        nice, io_priority, is_cancelled = helper.ask(view.db_dir)
+        nice, io_priority, policy, is_cancelled = helper.ask(view.db_dir)
     helper.close()
+    usual = os.sched_getscheduler(0)
+    assert policy == (os.SCHED_BATCH if is_low and usual == os.SCHED_OTHER else usual)
     assert os.getpriority(os.PRIO_PROCESS, 0) == own
     assert nice == {max(own, priority.NICE) if is_low else own}
     assert not is_low or io_priority == 2 << 13 | 7 or io_priority >> 13 == 3
