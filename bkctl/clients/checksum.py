@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -183,10 +183,7 @@ class Checksums:
         if limit:
             start, end = keys.span.start_key, keys.span.end_key
             return ScanRequest(start_key=start, end_key=end, limit=limit, version=self._ts)
-        request = Request(tp=_CHECKSUM, data=_CRC64_XOR, start_ts=self._ts)
-        for each in keys.ranges:
-            request.ranges.add(start=each.start_key, end=each.end_key)
-        return request
+        return checksum_request(self._ts, keys.ranges)
 
     def _back_off(
         self, client: StoreClient, deadline: Deadline, refusal: RegionRefusedError, store_id: int
@@ -254,6 +251,14 @@ class Checksums:
             return call.result()
         finally:
             call.cancel()
+
+
+def checksum_request(ts: int, ranges: Iterable[KeyRange]) -> Request:
+    """Return the request for the sums of some ranges of one Region."""
+    request = Request(tp=_CHECKSUM, data=_CRC64_XOR, start_ts=ts)
+    for each in ranges:
+        request.ranges.add(start=each.start_key, end=each.end_key)
+    return request
 
 
 def _lock_in(answer: Any) -> LockInfo | None:

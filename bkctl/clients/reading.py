@@ -45,7 +45,7 @@ def pages_at(stores: StoreClient, ts: int, start: bytes, end: bytes) -> Pages:
         answer, region = stores.scan(lambda store: store.tikv.KvScan, request)
         return answer.pairs, region
 
-    limits = MeasuredLimits(stores, ask, end, is_raw=False)
+    limits = MeasuredLimits(stores, ask, end, ts)
     return _pages(stores, start, end, ask, FEW_PAIRS, UNMEASURED_PAIRS, limits)
 
 
@@ -67,7 +67,7 @@ def raw_pages(
         return answer.kvs, region
 
     if family in ("", "default"):
-        limits = MeasuredLimits(stores, ask, end, is_raw=True)
+        limits = MeasuredLimits(stores, ask, end, None)
         return _pages(stores, start, end, ask, FEW_PAIRS, UNMEASURED_PAIRS, limits)
     if is_mvcc:
         return _pages(stores, start, end, ask, _FIRST_LIMIT, MOST_PAIRS)

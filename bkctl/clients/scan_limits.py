@@ -4,11 +4,13 @@ TiKV limits an answer only by the requested number of pairs, and builds all of i
 pairs read so far do not tell the size of the next ones. So the next keys are listed without their
 values, and a RawChecksum request adds up what the default CF has for them, which TiKV does without
 keeping or caching it. All other values have at most 255 bytes. TiKV before 5.2 lacks that request,
-so its answers get only a few long values each.
+so its answers get only a few long values each. With API V2, RawKV requests cannot reach
+transactional data, so a transactional checksum adds up the listed pairs themselves.
 
 A wrong measurement changes the size of an answer, and never the pairs that the scan finds.
 
-Source: `scan`, `raw_scan` and `raw_checksum` in TiKV's src/storage/mod.rs.
+Source: `scan`, `raw_scan` and `raw_checksum` in TiKV's src/storage/mod.rs, and its
+src/coprocessor/checksum.rs.
 """
 
 from __future__ import annotations
@@ -17,21 +19,27 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from typing import Any
 
+from bkctl.clients.checksum import checksum_request
 from bkctl.clients.refusals import UnknownRequestError
 from bkctl.clients.tikv import API_V2, StoreClient
-from bkctl.codec.proto.kvrpcpb_pb2 import KeyRange, RawChecksumRequest, RawScanRequest
+from bkctl.codec.proto.coprocessor_pb2 import ChecksumResponse
+from bkctl.codec.proto.kvrpcpb_pb2 import RawChecksumRequest, RawScanRequest
+from bkctl.codec.proto.strict import parse
+from bkctl.keys import KeyRange
 from bkctl.regions.region import Region
 
 FEW_PAIRS = 4
 """The number of values that need no measuring. By default, TiKV accepts up to 8 MiB for each."""
 
 UNMEASURED_PAIRS = 128
-"""The highest limit where RawChecksum cannot reach the values, as for transactions in API V2."""
+"""The highest limit where no checksum can reach the values, as in RawKV's other CFs."""
 
 MOST_PAIRS = 4096
 """The highest limit of all. It bounds the keys and the short values of an answer."""
 
 _FIRST_LISTED = 256
+# A split fails one measurement. After so many failures in a row, the scan goes on without.
+_MOST_FAILURES = 3
 # In a range that is read without measuring, one request in so many skips ahead.
 _SKIP_INTERVAL = 16
 _WANTED_BYTES, _MOST_BYTES = 4 << 20, 8 << 20
@@ -41,12 +49,14 @@ Ask = Callable[[bytes, bytes, int, bool], tuple[Any, Region]]
 
 
 class MeasuredLimits:
-    """The limits for one scan up to `end`, of transactional data or of RawKV's default CF."""
+    """The limits for one scan up to `end`, at `ts`, or of RawKV's default CF if that is None."""
 
-    def __init__(self, stores: StoreClient, ask: Ask, end: bytes, *, is_raw: bool) -> None:
-        self._stores, self._ask, self._end, self._is_raw = stores, ask, end, is_raw
-        self._raw = stores if is_raw else stores.for_records()
-        self._can_measure = is_raw or stores.api_version != API_V2
+    def __init__(self, stores: StoreClient, ask: Ask, end: bytes, ts: int | None) -> None:
+        self._stores, self._ask, self._end, self._ts = stores, ask, end, ts
+        self._is_raw = ts is None
+        self._raw = stores if self._is_raw else stores.for_records()
+        self._sums_pairs = not self._is_raw and stores.api_version == API_V2
+        self._failures = 0
         self._count = _FIRST_LISTED
         self._checked_until: bytes | None = None
         self._is_short = False
@@ -61,9 +71,9 @@ class MeasuredLimits:
             count = self._count_light_keys(key) if may_skip else 0
             return max(self._heavy_limit, count), self._end
         until = self._checked_until
-        if self._can_measure and not self._is_raw and (until is None or b"" < until <= key):
+        if not (self._is_raw or self._sums_pairs) and (until is None or b"" < until <= key):
             self._check_region(key)
-        if not self._can_measure:
+        if self._failures >= _MOST_FAILURES:
             return None
         if self._is_short:
             limit, self._count = self._count, min(MOST_PAIRS, 4 * self._count)
@@ -90,15 +100,20 @@ class MeasuredLimits:
         """Find out whether the rest of the Region has hardly any long values, like an index."""
         answer, region = self._list_long_values(key)
         # A cluster with API V2 accepts TiDB's API V1 requests, but no such RawKV request.
-        self._can_measure = not any(each.HasField("error") for each in answer.kvs)
-        self._is_short = len(answer.kvs) <= FEW_PAIRS
+        self._sums_pairs = any(each.HasField("error") for each in answer.kvs)
+        self._is_short = not self._sums_pairs and len(answer.kvs) <= FEW_PAIRS
         ends = self._end, self._stores.user_key(region.end_key)
         self._checked_until = min(filter(None, ends), default=b"")
 
-    def _measure(self, key: bytes) -> tuple[int, bytes] | None:
+    def _measure(self, key: bytes) -> tuple[int, bytes]:
         asked = self._count
         listed, _ = self._ask(key, self._end, asked, True)
         count, size = len(listed), 0
+        # A lock would fail a transactional checksum, and a corrupt key would crash TiKV.
+        if self._sums_pairs and (bad := [n for n, e in enumerate(listed) if e.HasField("error")]):
+            if not (count := bad[0]):
+                return 1, self._end
+            asked = count
         while count:
             last = listed[count - 1]
             if not (last_key := last.key or last.error.locked.key):
@@ -109,13 +124,13 @@ class MeasuredLimits:
                 self._count = min(MOST_PAIRS, 4 * asked)
                 return self._begin_heavy(listed, last_key, FEW_PAIRS)
             if measured is None:
-                self._can_measure = False
-                return None
-            size = measured
+                self._failures += 1
+                return FEW_PAIRS, self._end
+            size, self._failures = measured, 0
             if size <= _MOST_BYTES or count == 1:
                 break
             asked = count = max(1, count * _WANTED_BYTES // size)
-            if size > 4 * _MOST_BYTES and not self._is_raw:
+            if size > 4 * _MOST_BYTES and not (self._is_raw or self._sums_pairs):
                 # This may be one key's old versions, which each closer look would read again.
                 self._count = count
                 return self._begin_heavy(listed, last_key, min(FEW_PAIRS, count))
@@ -132,12 +147,19 @@ class MeasuredLimits:
         return limit, self._end
 
     def _size(self, start: bytes, end: bytes) -> int | None:
-        """Return the bytes of a range in the default CF, with all versions, or None on an error."""
+        """Return the bytes of a range, or None on an error.
+
+        They are those of its pairs, or of all its versions in the default CF.
+        """
+        if self._sums_pairs and self._ts is not None:
+            sums = checksum_request(self._ts, [KeyRange(start, end)])
+            data = self._stores.call(start, lambda store: store.tikv.Coprocessor, sums)[0].data
+            return parse(ChecksumResponse, data).total_bytes if data else None
         if not self._is_raw:
             start, end = map(self._stores.region_key, (start, end))
         size = 0
         while True:
-            request = RawChecksumRequest(ranges=[KeyRange(start_key=start, end_key=end)])
+            request = RawChecksumRequest(ranges=[{"start_key": start, "end_key": end}])
             answer, region = self._raw.call(start, lambda store: store.tikv.RawChecksum, request)
             if answer.error:
                 return None

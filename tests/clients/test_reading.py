@@ -104,16 +104,48 @@ def test_short_values_are_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(("prefix", "asked"), [(b"t", 0), (b"x", API_V2)])
-def test_transactional_data_in_api_v2_is_read_with_a_low_limit(
-    tmp_path: Path, prefix: bytes, asked: int
+def test_transactional_data_in_api_v2_comes_in_few_and_small_answers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prefix: bytes, asked: int
 ) -> None:
-    pairs = _pairs((700, 300), prefix=prefix)
+    short = _pairs((3000, 10), prefix=prefix + b"1")
+    uneven = _pairs((400, 10), (60, 20_000), (300, 300), (20, 30_000), prefix=prefix + b"2")
     with Cluster(tmp_path, stores=1, api_version=API_V2) as cluster:
-        _commit(cluster, pairs)
+        _commit(cluster, short | uneven)
+        calls = _count_calls(cluster, monkeypatch)
         with PdClient(cluster.pd_address) as pd:
-            pages = list(pages_at(StoreClient(pd, asked), 30, prefix, prefix + b"9"))
-    assert dict(pairs_of(iter(pages))) == pairs
-    assert max(len(keys) for keys, _ in pages) == scan_limits.UNMEASURED_PAIRS
+            stores = StoreClient(pd, asked)
+            assert dict(pairs_of(pages_at(stores, 30, prefix + b"1", prefix + b"2"))) == short
+            assert calls.total() <= 11
+            assert dict(pairs_of(pages_at(stores, 30, prefix + b"2", prefix + b"3"))) == uneven
+        assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_api_v2_keeps_its_answers_small_while_regions_change(tmp_path: Path, seed: int) -> None:
+    pairs = _pairs(*[(70, 10), (15, 20_000)] * 4, prefix=b"x")
+    with (
+        Cluster(tmp_path, seed=seed, api_version=API_V2) as cluster,
+        PdClient(cluster.pd_address) as pd,
+    ):
+        _commit(cluster, pairs)
+        for key in pairs:
+            cluster.state.may_split_at(b"z" + cluster.state.bound(key))
+        cluster.faults.often(0.1, Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER)
+        assert dict(pairs_of(pages_at(StoreClient(pd, API_V2), 30, b"x", b"x9"))) == pairs
+        assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
+
+
+def test_no_checksum_covers_a_key_that_was_listed_with_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bkctl.clients.reading.DEADLINE_SECONDS", 0.0)
+    bad = b"x00010"
+    with Cluster(tmp_path, stores=1, api_version=API_V2) as cluster:
+        _commit(cluster, _pairs((20, 300), prefix=b"x"))
+        cluster.lock(bad, Lock("P", bad, 25, short_value=b"new"))
+        with PdClient(cluster.pd_address) as pd, pytest.raises(ClusterError, match="is locked"):
+            list(pages_at(StoreClient(pd, API_V2), 30, b"x", b"x9"))
+        assert [each.ranges[0].end for each in cluster.state.checksum_requests] == [b"x00009\0"]
 
 
 def test_a_lock_on_the_last_listed_key_blocks_the_scan(
