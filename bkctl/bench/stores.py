@@ -185,7 +185,8 @@ class _TimedFile:
     def finish(self) -> None:
         names = ("tikv.min_ts", "tikv.max_ts")
         span = zip(names, self._span or (), strict=False)
-        self._writer.finish({name: ts.to_bytes(8, "big") for name, ts in span})
+        self._writer.noted.update({name: ts.to_bytes(8, "big") for name, ts in span})
+        self._writer.finish()
 
 
 def _write_rows(layers: Sequence[_StoreLayer], kind: StoreKind, rows: int) -> list[bytes]:

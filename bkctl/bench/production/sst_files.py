@@ -92,7 +92,8 @@ class LevelWriter:
         writer = SstWriter(path, Compression(codec), has_free_core=False)
         writer.write(keys, values)
         span = {"tikv.min_ts": min(times), "tikv.max_ts": max(times)} if any(times) else {}
-        done = writer.finish({name: ts.to_bytes(8, "big") for name, ts in span.items()}, sync=False)
+        writer.noted.update({name: ts.to_bytes(8, "big") for name, ts in span.items()})
+        done = writer.finish(sync=False)
         self._files.append(SstFile(path, self._family, self._level, done.size, keys[0], keys[-1]))
 
 
