@@ -39,6 +39,8 @@ from bkctl.process.surroundings import inherit_working_directory, spawn_with_saf
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2
+_PR_SET_PDEATHSIG = 1
+_SET_NEW_HANDLER = "_ZSt15set_new_handlerPFvvE"
 # Exit codes from sysexits.h, which bkctl uses for nothing else, and the errno that each reports.
 _NO_MEMORY = 71
 _SHORTAGES = {
@@ -104,7 +106,7 @@ def start_shielded(
         spawn_with_safe_path()
         # Start the tracker now; if the first process started it, it would unblock the signals.
         resource_tracker.ensure_running()
-    run_args = (target, *args)
+    run_args = (threading.current_thread() is threading.main_thread(), target, *args)
     process: BaseProcess = context.Process(target=_run, args=run_args, name=name, daemon=True)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SHIELDED)
     try:
@@ -116,8 +118,12 @@ def start_shielded(
     return process
 
 
-def _run(target: Callable[..., None], *args: Any) -> None:
+def _run(is_of_main_thread: bool, target: Callable[..., None], *args: Any) -> None:
     try:
+        # A library can hang with the GIL, which the thread that watches the parent needs. The
+        # kernel needs none, but sends its signal as soon as the starting thread has ended.
+        if is_of_main_thread and sys.platform == "linux":
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
         target(*args)
     except Exception as e:
         _exit_on_shortage(e)
@@ -156,6 +162,7 @@ def begin() -> None:
     priority.allow_lowering()
     if is_memory_limited():
         _abort_with_threads()
+        _abort_with_cpp_allocations()
     threading.excepthook = _end_with_thread
     watch = threading.Thread(
         target=_exit_with_parent, args=(_parent_sentinel(),), name="parent-watch", daemon=True
@@ -203,6 +210,19 @@ def _abort_with_threads() -> None:
     abort = ctypes.CDLL(None).abort
     abort.argtypes = [ctypes.py_object]
     sys.unraisablehook = abort
+
+
+def _abort_with_cpp_allocations() -> None:
+    """Make this process abort, instead of hanging, if a C++ library runs out of memory.
+
+    RocksDB's `std::bad_alloc` leaves a mutex of rocksdict locked, and the iterator's destructor
+    then waits for that mutex forever.
+    """
+    try:
+        runtime = ctypes.CDLL("libstdc++.so.6")
+    except OSError:  # The platform has another C++ library, or there is no memory to load it.
+        return
+    runtime[_SET_NEW_HANDLER](ctypes.CDLL(None).abort)
 
 
 class ProcessExit(NamedTuple):
