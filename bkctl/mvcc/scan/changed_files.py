@@ -43,21 +43,18 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Annotated, Protocol
 
-import numpy as np
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, StorageError
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.mvcc.format.version_batch import WriteRecords, decode_timestamps
-from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.mvcc.scan.overlay_records import KeyList, OverlayRecords
-from bkctl.mvcc.scan.visible_versions import Picker
+from bkctl.mvcc.scan.changed_overlay import Batch, NewCommits, OverlayPass
+from bkctl.mvcc.scan.overlay_records import KeyList, OverlayRecords, hash_records
 from bkctl.process import heartbeat
 from bkctl.sst.read.batch_decoder import Columns
 from bkctl.store.db.database import Database
@@ -67,24 +64,18 @@ from bkctl.store.scan.table_cache import Tables
 
 MAX_HELD_BYTES = 24 << 20
 """The most memory for changed records that are held until they are known to be all changes."""
-_RECORD_OVERHEAD = 200
 _FAMILY = "write"
 # A range with fewer stored bytes is as quick to read as to describe.
 _MIN_DESCRIBED_BYTES = 128 << 10
 # Deeper levels than 0 join the overlay as long as it has at most this share of the bytes.
 _OVERLAY_SHARE = 1 / 3
 _READ_BYTES = 1 << 20
+# Adjacent ranges are read together up to this many stored bytes of their overlay.
+_SHARED_BYTES = 512 << 10
 _ID_SIZE = 12
 _NO_KEYS = bytes(16)
 # A scan of all records follows, and reports the error or reads the files through RocksDB.
 NOT_PROVABLE = (UnreadableError, CorruptionError, StorageError, OSError)
-
-Batch = tuple[ByteStrings, ByteStrings]
-
-
-def held_size(keys: ByteStrings, values: ByteStrings) -> int:
-    """Estimate the memory that records take as Python objects."""
-    return int(keys.lengths.sum() + values.lengths.sum()) + _RECORD_OVERHEAD * len(keys)
 
 
 class FileState(Struct, frozen=True, array_like=True):
@@ -161,6 +152,9 @@ class RangeFileReader:
         self._end_ts, self._secret, self._lists = end_ts, secret, lists
         self.lacks_list = False
         """Whether `find_additions` has failed because the recorded key list is unavailable."""
+        self._sizes: dict[LiveFile, int] | None = None
+        self._ahead: _Overlay | None = None
+        self._is_alone = False
 
     def record(self, newest_ts: int) -> FileState | None:
         """Return a fingerprint of the key range's SST files, for the next incremental backup.
@@ -179,9 +173,9 @@ class RangeFileReader:
             bulk, overlay = _divide(sizes, state)
             if not _is_above(overlay, bulk):
                 return None
-            found = OverlayRecords(self._secret, bulk_ts := self._max_ts(bulk))
-            for columns in self._read(overlay):
-                found.add(columns)
+            found, hashes = OverlayRecords(bulk_ts := self._max_ts(bulk)), KeySum(self._secret)
+            for columns in self._read(overlay, self._upper):
+                found.add(hash_records(hashes, columns))
             # A tombstone in the overlay may have hidden a later version of the bulk from the scan.
             if min(max(newest_ts, found.newest_ts), bulk_ts) > self._end_ts:
                 return None
@@ -190,13 +184,19 @@ class RangeFileReader:
             return None
 
     def find_additions(
-        self, earlier: FileState, since: int, *, scans_changes: bool = False
+        self,
+        earlier: FileState,
+        since: int,
+        *,
+        scans_changes: bool = False,
+        later: Iterable[RecordedRange] = (),
     ) -> Additions | None:
         """Return the key range's changes since the last backup, reading only its small SST files.
 
         That backup ended at the timestamp `since`, and recorded the file fingerprint `earlier`.
         Return None unless the conditions in the module docstring hold. `scans_changes` says that
-        the caller will scan the range anyway if it has changed.
+        the caller will scan the range anyway if it has changed. `later` are the adjacent ranges
+        that will be asked next, without `scans_changes`, and may be read along with this one.
         """
         try:
             sizes = self._stored_sizes()
@@ -205,27 +205,62 @@ class RangeFileReader:
                 return None
             if self._identify(overlay) == earlier.overlay:
                 return Additions(None, earlier)
-            found = OverlayRecords(self._secret, self._max_ts(bulk))
-            held = _NewRecords(since, self._end_ts, 0 if scans_changes else MAX_HELD_BYTES)
-            for columns in self._read(overlay):
-                found.add(columns)
-                held.add(columns)
+            found, new = self._ahead or self._read_overlay(earlier, since, scans_changes, later)
             if not self._has_same_past(found, earlier, since):
                 return None
-            if held.has_overflowed or _has_outgrown(bulk, sizes):
+            if new is None or _has_outgrown(bulk, sizes):
                 return Additions(None, None, needs_scan=True)
-            picker, changes, history = Picker(since, self._end_ts), None, KeySum(self._secret)
-            if (batch := held.in_order()) is not None and (shown := picker.pick(*batch)):
-                changes = shown.keys, shown.values
-                writes = WriteRecords.read(batch[1])
-                numbers = history.record_numbers(batch[0], writes)
-                history.add_versions(numbers, writes.types == PUT, writes.types == DELETE)
-            if picker.has_fenced:
+            if new.has_fenced:
                 return None  # a GC fence removes a key without a delete
-            state = None if picker.has_later_fence else self._with_overlay(earlier, overlay, found)
-            return Additions(changes, state, found.newest_ts, history.digest(), history.has_imports)
+            state = None if new.has_later_fence else self._with_overlay(earlier, overlay, found)
+            return Additions(new.changes, state, found.newest_ts, new.history, new.has_imports)
         except NOT_PROVABLE:
             return None
+
+    def _read_overlay(
+        self, earlier: FileState, since: int, scans_changes: bool, later: Iterable[RecordedRange]
+    ) -> _Overlay:
+        """Return the overlay's records, and leave those of some `later` ranges with their readers.
+
+        A failure, a GC fence or an import concerns only its own range, so each is then read alone.
+        """
+        group: list[RecordedRange] = [(self, earlier)]
+        if not (scans_changes or self._is_alone):
+            with suppress(*NOT_PROVABLE):
+                group += self._sharing_overlay(earlier, later)
+                found = self._read_together(group, since, MAX_HELD_BYTES) if group[1:] else []
+                if found and all(new and _is_ordinary(new) for _, new in found):
+                    for (reader, _), own in zip(group[1:], found[1:], strict=True):
+                        reader._ahead = own
+                    return found[0]
+            for reader, _ in group:
+                reader._is_alone = True
+        return self._read_together(group[:1], since, 0 if scans_changes else MAX_HELD_BYTES)[0]
+
+    def _sharing_overlay(
+        self, earlier: FileState, later: Iterable[RecordedRange]
+    ) -> Iterator[RecordedRange]:
+        """Yield the first `later` ranges that have this range's overlay, and little data in it."""
+        sizes = self._stored_sizes()
+        overlay = _divide(sizes, earlier)[1]
+        size = sum(sizes[file] for file in overlay)
+        for reader, state in later:
+            sizes = reader._stored_sizes()
+            size += sum(sizes.get(file, 0) for file in overlay)
+            if size > _SHARED_BYTES or set(_divide(sizes, state)[1]) != set(overlay):
+                return
+            yield reader, state
+
+    def _read_together(self, group: list[RecordedRange], since: int, room: int) -> list[_Overlay]:
+        """Read the common overlay of this range and the following ones in `group`."""
+        found = []
+        for reader, state in group:
+            bulk, overlay = _divide(reader._stored_sizes(), state)
+            found.append(OverlayRecords(reader._max_ts(bulk)))
+        cuts = [reader._lower for reader, _ in group[1:]]
+        batches = self._read(overlay, group[-1][0]._upper)
+        new = OverlayPass(cuts, since, self._end_ts, self._secret).read(batches, found, room)
+        return list(zip(found, new or [None] * len(found), strict=True))
 
     def _has_same_past(self, found: OverlayRecords, earlier: FileState, since: int) -> bool:
         """Return whether the keys without a new version have the recorded deciding records."""
@@ -262,12 +297,15 @@ class RangeFileReader:
             raise UnreadableError(
                 "cannot read the SST files directly: the backup omits some of their keys"
             )
+        if self._sizes is not None:
+            return self._sizes
         tables, sizes = self._database.tables(_FAMILY), {}
         for run in tables.runs(_FAMILY, self._lower, self._upper):
             for file in run.files:
                 table = tables.open(file)
                 first, stop = table.blocks(self._lower, self._upper)
                 sizes[file] = table.stored_bytes(first, stop) if first < stop else 0
+        self._sizes = sizes
         return sizes
 
     def _identify(self, files: Iterable[LiveFile]) -> bytes:
@@ -285,8 +323,18 @@ class RangeFileReader:
             newest = max(newest, properties.user_u64("tikv.max_ts") or MAX_TS)
         return newest
 
-    def _read(self, files: Iterable[LiveFile]) -> Iterator[Columns]:
-        return file_records(self._database.tables(_FAMILY), files, self._lower, self._upper)
+    def _read(self, files: Iterable[LiveFile], upper: bytes) -> Iterator[Columns]:
+        return file_records(self._database.tables(_FAMILY), files, self._lower, upper)
+
+
+RecordedRange = tuple[RangeFileReader, FileState]
+"""A key range's reader, and the state that the last backup has recorded for the range."""
+# The commits are None if they take too much memory.
+_Overlay = tuple[OverlayRecords, NewCommits | None]
+
+
+def _is_ordinary(new: NewCommits) -> bool:
+    return not (new.has_imports or new.has_fenced or new.has_later_fence)
 
 
 def file_records(
@@ -347,32 +395,3 @@ def _is_above(overlay: Iterable[LiveFile], bulk: Sequence[LiveFile]) -> bool:
         for small in overlay
         for large in bulk
     )
-
-
-class _NewRecords:
-    """Holds up to `limit` bytes of the overlay's records in the time range `(since, end_ts]`."""
-
-    def __init__(self, since: int, end_ts: int, limit: int) -> None:
-        self._since, self._end_ts, self._room = np.uint64(since), np.uint64(end_ts), limit
-        self._held: list[tuple[bytes, int, bytes]] = []
-
-    @property
-    def has_overflowed(self) -> bool:
-        return self._room < 0
-
-    def add(self, columns: Columns) -> None:
-        timestamps = decode_timestamps(columns.keys)
-        rows = np.flatnonzero((timestamps > self._since) & (timestamps <= self._end_ts))
-        keys, values = columns.keys.take(rows), columns.values.take(rows)
-        self._room -= held_size(keys, values)
-        if not self.has_overflowed:
-            trailers = columns.trailers[rows].tolist()
-            self._held += zip(keys.tolist(), trailers, values.tolist(), strict=True)
-
-    def in_order(self) -> Batch | None:
-        """Return the keys and write records that RocksDB shows, or None if there are none."""
-        newest = {key: value for key, _, value in sorted(self._held)}
-        shown = {key: value for key, value in newest.items() if value}  # A tombstone is empty.
-        if not shown:
-            return None
-        return ByteStrings.of(list(shown)), ByteStrings.of(list(shown.values()))

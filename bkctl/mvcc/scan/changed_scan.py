@@ -30,6 +30,7 @@ between backups, changed segments are therefore scanned for a digest without his
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from enum import Enum, auto
 
@@ -44,11 +45,11 @@ from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.changed_files import (
     MAX_HELD_BYTES,
     Additions,
-    Batch,
     KeyLists,
     RangeFileReader,
-    held_size,
+    RecordedRange,
 )
+from bkctl.mvcc.scan.changed_overlay import Batch, held_size
 from bkctl.mvcc.scan.changed_records import RAW_PAIRS, WRITES, ChangedRecords
 from bkctl.mvcc.scan.changed_segments import Segment, with_ends
 from bkctl.mvcc.scan.changed_values import (
@@ -66,6 +67,8 @@ from bkctl.store.db.database import Database
 from bkctl.store.format.ingest_history import StoreMark
 
 _ANY_TIME = 1
+# Smaller batches of changes are joined, because writing a batch has a fixed cost.
+_JOINED_BYTES = 4 << 20
 
 
 class ChainRead(Enum):
@@ -182,7 +185,17 @@ class _Batches(Struct):
     batches: Iterator[Batch]
 
     def take(self) -> Batch | None:
-        return next(self.batches, None)
+        pieces, size = [], 0
+        for batch in self.batches:
+            pieces.append(batch)
+            # A few records can keep the large buffer of their scan in memory.
+            size += max(held_size(*batch), len(batch[1].data))
+            if size >= _JOINED_BYTES:
+                break
+        if not pieces:
+            return None
+        keys, values = zip(*pieces, strict=True)
+        return ByteStrings.joined(keys), ByteStrings.joined(values)
 
 
 class _SegmentChanges:
@@ -208,21 +221,24 @@ class _SegmentChanges:
     def scan(self, earlier: tuple[Segment, ...], upper: bytes) -> Iterator[Batch]:
         """Yield the changed keys and their write records, in key order."""
         recorder, since = self._recorder, self._chain.end_ts
-        for number, (recorded, end) in enumerate(with_ends(earlier, upper)):
+        left = deque((e, end, recorder.files(e.start, end)) for e, end in with_ends(earlier, upper))
+        while left:
+            recorded, end, files = left.popleft()
             self._progress()
             doubt, found = self._doubt(recorded, end), None
             segment = Segment(recorded.start) if _is_affected(recorded, doubt) else recorded
-            files = recorder.files(segment.start, end)
-            history_expires = (segment.history_ts or since) < recorder.oldest_history_ts
+            history_expires = self._history_expires(segment)
             if segment.files is not None and recorder.write_cf_is_complete(segment.start, end):
-                found = files.find_additions(segment.files, since, scans_changes=history_expires)
+                found = files.find_additions(
+                    segment.files, since, scans_changes=history_expires, later=self._unscanned(left)
+                )
             if found and not (found.needs_scan or (history_expires and segment.history_ts)):
                 self.segments.append(_extended(segment, found, since))
                 self.newest_ts = max(self.newest_ts, found.newest_ts)
                 if found.changes is not None:
                     yield found.changes
                 continue
-            budget = recorder.budget.without(len(self.segments) + len(earlier) - number - 1)
+            budget = recorder.budget.without(len(self.segments) + len(left))
             scanned = yield from self._read_store(segment, end, budget, is_proved=bool(found))
             if scanned is None:
                 self.chain_reads.append(_why_compared(recorded, doubt, files))
@@ -230,6 +246,18 @@ class _SegmentChanges:
             sums, picker = scanned
             self.segments += recorder.describe(sums, end, picker)
             self.newest_ts = max(self.newest_ts, picker.newest_ts)
+
+    def _history_expires(self, segment: Segment) -> bool:
+        return (segment.history_ts or self._chain.end_ts) < self._recorder.oldest_history_ts
+
+    def _unscanned(
+        self, left: Iterable[tuple[Segment, bytes, RangeFileReader]]
+    ) -> Iterator[RecordedRange]:
+        """Yield the first segments of `left` whose changes can come from the small files alone."""
+        for segment, _, files in left:
+            if segment.files is None or self._history_expires(segment):
+                return
+            yield files, segment.files
 
     def _doubt(self, segment: Segment, end: bytes) -> Doubt:
         """Return which default CF values in `[segment.start, end)` an import may have replaced.

@@ -73,29 +73,19 @@ class KeyList(Struct, frozen=True, eq=False):
 class OverlayRecords:
     """Collects the hashes of an overlay's records in any order. Add all before the first query."""
 
-    def __init__(self, secret: bytes, bulk_ts: int) -> None:
-        """`secret` is the key of the hashes, and no record of the bulk is newer than `bulk_ts`."""
-        self._hashes, self._bulk_ts = KeySum(secret), np.uint64(bulk_ts)
+    def __init__(self, bulk_ts: int) -> None:
+        """No record of the bulk may be newer than `bulk_ts`."""
+        self._bulk_ts = np.uint64(bulk_ts)
         self._batches: list[U64] = [np.empty((5, 0), np.uint64)]
         self._count = self.newest_ts = 0
 
-    def add(self, columns: Columns) -> None:
-        """Add records; raise UnreadableError or CorruptionError if they cannot be listed."""
-        keys, kinds = columns.keys, columns.trailers & _KIND_MASK
-        self._count += len(keys)
-        if self._count > _MAX_RECORDS or int(kinds.max()) > _VALUE:
-            raise UnreadableError("the small SST files have too many records, or unusual ones")
-        if int(keys.lengths.min()) <= TS_SIZE:
-            raise CorruptionError("a key in the write column family has no timestamp")
-        timestamps = decode_timestamps(keys)
-        contents, roles = np.zeros((2, len(keys)), np.uint64)
-        if len(rows := np.flatnonzero(kinds == _VALUE)):
-            contents[rows], roles[rows] = self._describe(columns.values.take(rows))
-        users = self._hashes.numbers(ByteStrings(keys.data, keys.starts, keys.lengths - TS_SIZE))
-        users = _mixed(users)
-        numbers = _mixed(_mixed(users + timestamps) + contents)
-        self._batches.append(np.stack((users, timestamps, numbers, roles, columns.trailers)))
-        self.newest_ts = max(self.newest_ts, int(timestamps.max()))
+    def add(self, hashed: U64) -> None:
+        """Add a result of `hash_records`; raise UnreadableError if there are too many records."""
+        self._count += hashed.shape[1]
+        if self._count > _MAX_RECORDS:
+            raise UnreadableError("the small SST files have too many records")
+        self._batches.append(hashed)
+        self.newest_ts = max(self.newest_ts, int(hashed[1].max(initial=0)))
 
     def deciding(self, ts: int) -> KeyList:
         """Return the key list for a reader at `ts`."""
@@ -128,21 +118,41 @@ class OverlayRecords:
         ordered: U64 = table[:4].take(order, axis=1)
         return ordered
 
-    def _describe(self, values: ByteStrings) -> tuple[U64, U64]:
-        """Return a hash of each write record's visible value, and the record's role."""
-        try:
-            records = WriteRecords.read(values)
-        except DamagedRecordError as e:
-            raise CorruptionError(str(e)) from None
-        short = ByteStrings(records.data, records.short_starts, records.short_lengths.clip(0))
-        contents = self._hashes.value_numbers(short)
-        long_rows = np.flatnonzero(records.short_lengths < 0)
-        contents[long_rows] = _mixed(~records.start_ts(long_rows))
-        contents = _mixed(_mixed(contents + records.types) + records.fences)
-        roles = np.where(records.fences != 0, _FENCED, _HIDER).astype(np.uint64)
-        roles[(records.types == PUT) | (records.types == DELETE)] = _VERSION
-        contents[roles == _HIDER] = 0
-        return contents, roles
+
+def hash_records(hashes: KeySum, columns: Columns) -> U64:
+    """Return a matrix with a column of hashes and other numbers for each record.
+
+    Raise UnreadableError or CorruptionError if the records cannot be listed.
+    """
+    keys, kinds = columns.keys, columns.trailers & _KIND_MASK
+    if int(kinds.max()) > _VALUE:
+        raise UnreadableError("the small SST files have unusual records")
+    if int(keys.lengths.min()) <= TS_SIZE:
+        raise CorruptionError("a key in the write column family has no timestamp")
+    timestamps = decode_timestamps(keys)
+    contents, roles = np.zeros((2, len(keys)), np.uint64)
+    if len(rows := np.flatnonzero(kinds == _VALUE)):
+        contents[rows], roles[rows] = _describe(hashes, columns.values.take(rows))
+    users = _mixed(hashes.numbers(ByteStrings(keys.data, keys.starts, keys.lengths - TS_SIZE)))
+    numbers = _mixed(_mixed(users + timestamps) + contents)
+    return np.stack((users, timestamps, numbers, roles, columns.trailers))
+
+
+def _describe(hashes: KeySum, values: ByteStrings) -> tuple[U64, U64]:
+    """Return a hash of each write record's visible value, and the record's role."""
+    try:
+        records = WriteRecords.read(values)
+    except DamagedRecordError as e:
+        raise CorruptionError(str(e)) from None
+    short = ByteStrings(records.data, records.short_starts, records.short_lengths.clip(0))
+    contents = hashes.value_numbers(short)
+    long_rows = np.flatnonzero(records.short_lengths < 0)
+    contents[long_rows] = _mixed(~records.start_ts(long_rows))
+    contents = _mixed(_mixed(contents + records.types) + records.fences)
+    roles = np.where(records.fences != 0, _FENCED, _HIDER).astype(np.uint64)
+    roles[(records.types == PUT) | (records.types == DELETE)] = _VERSION
+    contents[roles == _HIDER] = 0
+    return contents, roles
 
 
 def _is_first(column: U64) -> Mask:

@@ -138,7 +138,7 @@ class MergedScan:
             (mixed or in_order).append(self._held_back)
             self._held_back = None
         if mixed:
-            in_order.append(_sorted(mixed))
+            in_order.append(sort_records(mixed))
             mixed.clear()
         if self._cursors:
             self._cut(in_order, min(cursor.reached for cursor in self._cursors))
@@ -243,10 +243,10 @@ def merge(pieces: Sequence[Columns]) -> Columns:
         merged = _insert_sorted(pieces[most], merge(others))
         if merged is not None:
             return merged
-    return _sorted(pieces)
+    return sort_records(pieces)
 
 
-def _sorted(pieces: Sequence[Columns]) -> Columns:
+def sort_records(pieces: Sequence[Columns]) -> Columns:
     """Merge record batches by sorting all their records."""
     if not pads_well(*(piece.keys for piece in pieces)):
         return _sorted_unpadded(pieces)

@@ -3,14 +3,17 @@
 import random
 import re
 from collections import Counter
-from itertools import count
+from copy import copy
+from itertools import count, pairwise
 from typing import NamedTuple
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned, versioned_key
+from bkctl.mvcc.scan import changed_files
 from bkctl.mvcc.scan.changed_files import RangeFileReader
 from bkctl.sst.read.batch_decoder import Columns
 from bkctl.store.format.manifest import LiveFile
@@ -77,7 +80,7 @@ class Store(RangeFileReader):
         super().__init__(None, b"z", b"{", end_ts, secret, lists)
         self.bulk_ts = max(each.ts for each in bulk) if has_max_ts else MAX_TS
         self.small = {self.file(next(self.numbers), level): each for each in overlay}
-        self.records = [*bulk, *overlay]
+        self.records, self.reads = [*bulk, *overlay], []
 
     @staticmethod
     def file(number, level):
@@ -99,8 +102,18 @@ class Store(RangeFileReader):
     def _max_ts(self, files):
         return self.bulk_ts
 
-    def _read(self, files):
-        if records := [(each.number, self.small[each]) for each in files]:
+    def parts(self, bulk_times):
+        """Return a reader for each of `KEYS`, with the newest timestamp of its large file."""
+        parts = [copy(self) for _ in KEYS]
+        starts = sorted(versioned_key(key, MAX_TS) for key in KEYS)
+        for part, bounds, ts in zip(parts, pairwise([*starts, b"{"]), bulk_times, strict=True):
+            (part._lower, part._upper), part.bulk_ts = bounds, ts
+        return parts
+
+    def _read(self, files, upper):
+        self.reads.append(upper)
+        by_key = sorted((versioned_key(*self.small[e][:2]), e.number, self.small[e]) for e in files)
+        if records := [(n, each) for key, n, each in by_key if self._lower <= key < upper]:
             yield Columns(
                 keys=ByteStrings.of([versioned_key(e.key, e.ts) for _, e in records]),
                 values=ByteStrings.of([e.stored for _, e in records]),
@@ -155,6 +168,37 @@ def test_accepted_changes_always_bring_the_chain_to_the_stores_state():
                 assert restored == visible(store.records, since + NIGHT)[0], seed
     assert outcomes["accepted"] > outcomes.total() / 3
     assert outcomes["lost list"]
+
+
+def found_in(parts, states, together):
+    """Return comparable additions of each part, whose key lists have no place."""
+    ranges, results = list(zip(parts, states, strict=True)), []
+    for number, (part, state) in enumerate(ranges, 1):
+        found = part.find_additions(state, NIGHT, later=ranges[number:] if together else ())
+        if found:
+            changes = found.changes and [each.tolist() for each in found.changes]
+            kept = found.state and replace(found.state, list_object=b"")
+            found = replace(found, changes=changes, state=kept)
+        results.append((found, part.lacks_list))
+    return results
+
+
+def test_ranges_that_are_read_together_have_the_results_of_each_alone(monkeypatch):
+    outcomes = Counter()
+    for seed in range(rounds(300, soak=20_000)):
+        dice, lists = random.Random(seed), Lists()
+        monkeypatch.setattr(changed_files, "MAX_HELD_BYTES", dice.choice([300, 1 << 20, 1 << 20]))
+        monkeypatch.setattr(changed_files, "_SHARED_BYTES", dice.choice([12, 99]))
+        bulk_times = [dice.randint(1, NIGHT) for _ in KEYS]
+        overlay = [random_record(dice, 1, 5) for _ in range(dice.randrange(5))]
+        states = [e.record(NIGHT) for e in Store(BULK, overlay, NIGHT, lists).parts(bulk_times)]
+        store = Store(BULK, next_day(dice, overlay, NIGHT), 2 * NIGHT, lists)
+        together = found_in(store.parts(bulk_times), states, together=True)
+        outcomes[len(store.reads)] += 1
+        assert together == found_in(store.parts(bulk_times), states, together=False), seed
+    assert outcomes[1] > outcomes.total() / 4
+    assert outcomes[2]
+    assert outcomes[4]
 
 
 BULK = [Record(b"a", 1, "P", b"1"), Record(b"b", 3, "P", b"1")]

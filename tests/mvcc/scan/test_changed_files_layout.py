@@ -11,7 +11,8 @@ from bkctl.errors import StorageError
 from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import MAX_TS, versioned_key
 from bkctl.mvcc.scan import changed_files
-from bkctl.mvcc.scan.changed_files import Additions, FileState, RangeFileReader, held_size
+from bkctl.mvcc.scan.changed_files import Additions, FileState, RangeFileReader
+from bkctl.mvcc.scan.changed_overlay import held_size
 from bkctl.sst.read.batch_decoder import Columns
 from bkctl.store.format.manifest import LiveFile
 from tests.mvcc.scan.test_changed_files import Lists, Record

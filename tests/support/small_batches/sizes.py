@@ -43,7 +43,8 @@ mvcc.entries.accounting _MAX_PADDED_BYTES:256 _MAX_ALIKE_VALUE
 mvcc.entries.entry_batch BATCH_LIMIT:4
 mvcc.entries.key_digest SEGMENT_KEYS:8 _LARGE_SEGMENT_KEYS:64
 mvcc.entries.sst_properties _SIZE_STEP:1024 _RECORDS_STEP:16
-mvcc.scan.changed_files MAX_HELD_BYTES:4096 _MIN_DESCRIBED_BYTES _READ_BYTES:256
+mvcc.scan.changed_files MAX_HELD_BYTES:4096 _MIN_DESCRIBED_BYTES _READ_BYTES:256 _SHARED_BYTES
+mvcc.scan.changed_scan _JOINED_BYTES
 mvcc.scan.changed_records MIN_BATCH_RECORDS
 mvcc.scan.default_cf_values _BARREN_CHUNKS _SAMPLE _LOOKUP_BYTES:256
 mvcc.scan.lock_resolution _BATCH _TAKEN _REMEMBERED
