@@ -382,18 +382,14 @@ class _NewerRecords:
 
     def read(self, reads: Iterable[Batch]) -> bool:
         """Scan the write records, and return whether the older ones match the segment's digest."""
-        keys: list[bytes] = []
-        values: list[bytes] = []
-        size = 0
+        held, size = [], 0
         for read in reads:
             rows = self._newer(*read)
-            newer = read[0].take(rows), read[1].take(rows)
-            size += held_size(*newer)
-            if size <= MAX_HELD_BYTES:
-                keys += newer[0].tolist()
-                values += newer[1].tolist()
-        if size <= MAX_HELD_BYTES:
-            self.held = [(ByteStrings.of(keys), ByteStrings.of(values))] if keys else []
+            keys, values = read[0].take(rows), read[1].take(rows)
+            size += held_size(keys, values)
+            if len(rows) and size <= MAX_HELD_BYTES:
+                held.append((keys.compact(), values.compact()))
+        self.held = held if size <= MAX_HELD_BYTES else None
         return self._past_sum.digest() == self._digest
 
     def _newer(self, keys: ByteStrings, values: ByteStrings) -> I64:
