@@ -153,3 +153,55 @@ def test_one_store_asks_only_about_its_own_regions(tmp_path):
     with Cluster(tmp_path, replicas=1, bounds=[b"g", b"p"], has_raft=True) as cluster:
         assert search(cluster, only_store=2) == {(cluster.regions[1].id, 1)}
         assert cluster.state.asked_regions == [cluster.regions[1].id]
+
+
+@pytest.fixture
+def large(tmp_path, monkeypatch):
+    """Yield a cluster of which only the first Region is always asked with its leader."""
+    monkeypatch.setattr(region_targets, "_PAUSES", ())
+    monkeypatch.setattr(region_targets, "_FEW_REGIONS", 1)
+    with Cluster(tmp_path, bounds=[b"g", b"p"], has_raft=True) as cluster:
+        for key in (b"a", b"h", b"q"):
+            cluster.commit(key, cluster.now(), cluster.now(), b"1")
+        yield cluster
+
+
+def requests_of(cluster, only_store=0):
+    """Return the number of requests and the target index for each Region."""
+    cluster.state.asked_regions.clear()
+    with PdClient(cluster.pd_address) as pd:
+        found = TargetSearch(pd, PositionReader(pd, lambda: False), only_store)
+        found.run(ALL_KEYS)
+    counts = [cluster.state.asked_regions.count(each.id) for each in cluster.regions]
+    return counts, [each.index for each in found.targets.values()]
+
+
+def test_the_leader_of_an_idle_region_is_not_asked(large, monkeypatch):
+    counts, targets = requests_of(large)
+    assert counts == [3, 2, 2]
+    assert requests_of(large, only_store=large.regions[2].leader.store_id)[0][2] == 3
+    monkeypatch.setattr(region_targets, "_FEW_REGIONS", 3)
+    assert requests_of(large) == ([3, 3, 3], targets)
+
+
+def test_the_leader_is_asked_if_a_follower_lags_or_is_silent(large):
+    region = large.regions[2]
+    follower = next(each.store_id for each in region.peers if each != region.leader)
+    large.state.cut_off = {follower}
+    large.commit(b"q", large.now(), large.now(), b"2")
+    counts, targets = requests_of(large)
+    assert (counts, targets[2]) == ([3, 2, 3], large.state.applied)
+    large.stop_store(follower)
+    assert requests_of(large)[1] == targets
+
+
+@pytest.mark.parametrize(("few", "rounds"), [(1, 4), (0, 2)])
+def test_only_few_lagging_regions_are_asked_after_short_pauses(cluster, monkeypatch, few, rounds):
+    pauses = []
+    monkeypatch.setattr(region_targets, "_PAUSES", (0.05, 0.3))
+    monkeypatch.setattr(region_targets, "_FEW_REGIONS", few)
+    monkeypatch.setattr(PdClient, "wait", lambda pd, seconds: pauses.append(seconds))
+    cluster.state.cut_off = {3}
+    cluster.commit(b"q", cluster.now(), cluster.now(), b"2")
+    assert search(cluster)
+    assert (len(pauses), sum(pauses)) == (rounds, pytest.approx(0.35))

@@ -173,7 +173,7 @@ def test_only_the_regions_of_a_selected_table_are_asked_about(cluster, tmp_path)
 import sys
 from bkctl.clients.region_targets import RegionPoll
 start = RegionPoll.__init__
-RegionPoll.__init__ = lambda self, region: print("asked", file=sys.stderr) or start(self, region)
+RegionPoll.__init__ = lambda *given, **how: print("asked", file=sys.stderr) or start(*given, **how)
 """
     how = (
         *cluster.db_options,

@@ -202,6 +202,19 @@ def test_a_running_clone_is_refused(cluster, tmp_path, index, address, evidence)
     assert evidence in done.stderr
 
 
+def test_a_clone_is_refused_whose_other_writes_are_in_a_region_that_it_leads(cluster, tmp_path):
+    write_raft_logs(cluster)
+    region = next(each for each in cluster.regions if each.leader.store_id == 1)
+    unlocked = shutil.ignore_patterns("LOCK")
+    path = shutil.copytree(cluster.store_path(1), tmp_path / "clone", ignore=unlocked)
+    with closing(StoreData(path)) as clone:
+        clone.write([apply_record(region.id, 9999)])
+        patch = "region_targets._FEW_REGIONS = 0"
+        done = back_up(cluster, "--db", path, stores=[2, 3], patch=patch)
+    assert done.returncode == 2, done.stderr
+    assert f"it has other writes to Region {region.id}" in done.stderr
+
+
 def test_a_flush_that_can_never_work_is_a_warning(cluster):
     patch = "from bkctl.store.datadir import owner\nowner.lock_holder = lambda path: 0"
     done = back_up(cluster, "--flush", stores=[1], patch=patch)
