@@ -125,3 +125,11 @@ def test_many_keys_and_a_long_one_are_hashed_in_little_memory() -> None:
     for first in (0, 99_990):
         some = ByteStrings.of(keys[first : first + 10])
         assert KeySum(b"").numbers(some).tolist() == numbers[first : first + 10]
+
+
+@pytest.mark.parametrize("width", range(1, 6))
+def test_hash_of_a_tiny_value_is_the_same_among_values_of_any_length(width: int) -> None:
+    rng, sums = random.Random(width), KeySum(b"secret")
+    values = [rng.randbytes(width) for _ in range(9)]
+    alone, mixed = (sums.value_numbers(ByteStrings.of(e)) for e in (values, [*values, bytes(40)]))
+    assert alone.tolist() == mixed.tolist()[:-1]
