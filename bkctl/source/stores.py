@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 
-from bkctl.codec.cipher import random_cipher
 from bkctl.errors import LowSpaceError, ReaderLostError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process.folders import PrivateFolder
@@ -191,6 +190,8 @@ def log_cache(work_dir: Path | None, *, is_local: bool) -> Iterator[LogCache]:
 
     Unless the stores are local, each host supplies the directory.
     """
+    from bkctl.codec.cipher import random_cipher  # It loads OpenSSL, which most runs do not need.
+
     with PrivateFolder(CACHE_PREFIX, work_dir) if is_local else contextlib.nullcontext() as folder:
         yield LogCache(folder, random_cipher())
 

@@ -33,9 +33,8 @@ from bkctl.repository.backupmeta.table_meta import (
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.source.planning import may_have_schemas
 from bkctl.store.datadir.store_ident import API_V1
-from bkctl.tidb.row.collations import read_new_collations
 from bkctl.tidb.schema.counters import for_br_restore
-from bkctl.tidb.schema.ddl import quoted
+from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo, to_json
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefix
@@ -343,6 +342,8 @@ class _SchemaCollector:
 
         Return "" if that table is not in the backup.
         """
+        from bkctl.tidb.row.collations import read_new_collations
+
         for database in self._schemas.databases:
             if database.name.lower() != "mysql":
                 continue

@@ -36,7 +36,6 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, msgpack
 
-from bkctl.codec.cipher import random_cipher
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StoreReadError
 from bkctl.keys import KeyRange, KeySet
@@ -199,6 +198,8 @@ class ApplyHandler:
                 self._lent = self._pin(request.pin, self._at_rest).salvage(request.keep_from).log
             yield from excerpts_of(self._lent, request.wanted, self._ends)
         else:
+            from bkctl.codec.cipher import random_cipher
+
             with temp_file_errors(request.folder):
                 if request.lender not in self._borrowed:
                     self._borrowed[request.lender] = ExcerptLog(

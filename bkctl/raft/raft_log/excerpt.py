@@ -13,15 +13,17 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 from msgspec import Struct, msgpack
 
-from bkctl.codec.cipher import Cipher, new_iv
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError
 from bkctl.process.files.reads import retried_pread
 from bkctl.raft.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
+
+if TYPE_CHECKING:
+    from bkctl.codec.cipher import Cipher
 
 _INITIAL_INDEX = 5
 _CHUNK_BYTES = 1 << 20
@@ -149,6 +151,8 @@ class ExcerptLog(RaftLog):
 
     def __init__(self, path: Path, file: IO[bytes], cipher: Cipher | None) -> None:
         """Keep the entries in the empty `file`, encrypted with `cipher`; `path` is for messages."""
+        from bkctl.codec.cipher import new_iv  # It loads OpenSSL, which most runs do not need.
+
         self.path, self._file, self._cipher, self._iv = path, file, cipher, new_iv()
         self._chunks: dict[int, list[_Chunk]] = {}
         self._states: dict[int, bytes] = {}
