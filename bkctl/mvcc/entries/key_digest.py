@@ -128,7 +128,7 @@ class KeySum:
             hashes = [xxh3_64_intdigest(each, seed) for each in values.take(is_long).views()]
             numbers[is_long] = np.array(hashes, np.uint64)
             numbers[~is_long] = self.value_numbers(values.take(~is_long))
-        elif 0 < longest == values.width <= _WORD:  # as in most index entries
+        elif 0 < longest <= _WORD and values.width:  # as in most index entries
             rows = np.zeros((len(values), _WORD), np.uint8)
             for place in range(longest):
                 rows[:, place] = values.data[place:].take(values.starts)

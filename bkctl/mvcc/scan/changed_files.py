@@ -260,7 +260,7 @@ class RangeFileReader:
         cuts = [reader._lower for reader, _ in group[1:]]
         batches = self._read(overlay, group[-1][0]._upper)
         new = OverlayPass(cuts, since, self._end_ts, self._secret).read(batches, found, room)
-        return list(zip(found, new or [None] * len(found), strict=True))
+        return [(records, new[n] if new else None) for n, records in enumerate(found)]
 
     def _has_same_past(self, found: OverlayRecords, earlier: FileState, since: int) -> bool:
         """Return whether the keys without a new version have the recorded deciding records."""
