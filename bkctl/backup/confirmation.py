@@ -34,8 +34,9 @@ from bkctl.storage.base import Storage
 if TYPE_CHECKING:
     from bkctl.clients.pacing import Pauses
     from bkctl.clients.pd import PdClient
+    from bkctl.confirm.changes import ChangeTotals
     from bkctl.confirm.cluster import ClusterAccess
-    from bkctl.confirm.early import EarlyAnswers, EarlyChecksums
+    from bkctl.confirm.early import EarlyAnswers, EarlyRequests
 
 _PD_SECONDS = 15.0
 # TiDB's minimum for tidb_gc_life_time, less the time for one request.
@@ -61,6 +62,7 @@ class Confirmer:
         self.request, self._is_cancelled, self._notify = request, is_cancelled, notify
         self._was_importing = False
         self._early: EarlyAnswers = {}
+        self._totals: ChangeTotals | None = None
         self._pauses: Pauses = {}
         self._scan_seconds: float | None = None
         if request.confirms:
@@ -74,7 +76,8 @@ class Confirmer:
         """Time the scan in the block, and yield a listener that asks TiKV about its files."""
         started_at, request = time.monotonic(), setup.request
         is_live = any(source.is_live for source in setup.stores.sources)
-        is_whole = not (setup.scope.start_ts or request.repairs or request.skips_damaged)
+        has_no_base = setup.scope.start_ts and setup.base.chain is None
+        is_whole = not (has_no_base or request.repairs or request.skips_damaged)
         if request.confirms and is_live and is_whole and not setup.storage.discards:
             with self._asking_early(setup) as listener:
                 yield listener
@@ -84,21 +87,23 @@ class Confirmer:
 
     @contextmanager
     def _asking_early(self, setup: BackupSetup) -> Iterator[Listener]:
-        from bkctl.confirm.early import EarlyChecksums
+        from bkctl.confirm.early import EarlyChecksums, EarlyTotals
 
         scope, keyspaces = setup.scope, read_keyspaces(setup, lambda message: None)
         ids = setup.stores.ident.cluster_id, scope.end_ts
-        early = EarlyChecksums(self._access(*ids, scope.api_version, keyspaces, scope.window))
+        access = self._access(*ids, scope.api_version, keyspaces, scope.window)
+        early = EarlyTotals(access, scope.start_ts) if scope.start_ts else EarlyChecksums(access)
         thread = threading.Thread(target=early.run, name="early", daemon=True)
         with suppress(RuntimeError):  # Without a thread, all checksums wait for the scan's end.
             thread.start()
         try:
-            yield _FinishedFiles(early)
+            yield _FinishedRanges(early, scope.start_ts)
         finally:
             early.stop()
             if thread.ident is not None:
                 thread.join()
-        self._early = early.answers
+        self._early = early.answers if isinstance(early, EarlyChecksums) else {}
+        self._totals = early.totals if isinstance(early, EarlyTotals) else None
 
     def confirmed(
         self,
@@ -118,10 +123,13 @@ class Confirmer:
         `is_live` means that some store was running, and `saw_damage` that some store is corrupt.
         """
         request, early, self._early = self.request, self._early, {}
+        totals, self._totals = self._totals, None
         if not request.confirms or request.cluster is None or storage.discards:
             return report
         # Imported late, because they load NumPy.
+        from bkctl.backup.incremental.rewritten_keys import rewritten_keys
         from bkctl.confirm.chain import Draft
+        from bkctl.confirm.changes import ChangeTotals
         from bkctl.confirm.run import ConfirmRequest, confirm, not_compared
 
         def redraft(keys: KeySet) -> tuple[Draft, KeySet] | None:
@@ -141,6 +149,7 @@ class Confirmer:
             found = not_compared(base.chain, str(outage))
         else:
             ids = report.cluster_id, report.end_ts
+            earlier = base.chain.last.contents if base.chain else ()
             wanted = ConfirmRequest(
                 cluster=self._access(*ids, api_version, report.keyspaces, window),
                 storage=storage,
@@ -149,6 +158,8 @@ class Confirmer:
                 share=request.confirm_share,
                 scan_seconds=report.seconds if self._scan_seconds is None else self._scan_seconds,
                 early=early,
+                totals=totals or ChangeTotals(),
+                rewritten=partial(rewritten_keys, earlier, report.contents),
                 is_archive=request.storage.is_archive,
                 was_importing=self._was_importing,
                 scan_again=redraft,
@@ -234,15 +245,18 @@ class Confirmer:
             record_base_damage(storage, base, self.request.cipher, message, self._notify)
 
 
-class _FinishedFiles(Listener):
-    """Passes the finished files on, until a range fails in a way that can mean damage."""
+class _FinishedRanges(Listener):
+    """Passes the finished ranges on, until one fails in a way that can mean damage."""
 
-    def __init__(self, early: EarlyChecksums) -> None:
-        self._early = early
+    def __init__(self, early: EarlyRequests, start_ts: int) -> None:
+        self._early, self._start_ts = early, start_ts
 
     def range_done(self, worker: int, done: DoneRange) -> None:
-        for keys in {each.keys for each in done.files if isinstance(each, BackupFile)}:
-            self._early.add(keys)
+        files = [each for each in done.files if isinstance(each, BackupFile)]
+        # Totals say nothing about a range that an incremental backup saves in full.
+        if not self._start_ts or all(each.start_version for each in files):
+            keys = KeyRange(done.backup_range.raw_start_key, done.backup_range.raw_end_key)
+            self._early.add_range(keys, {each.keys for each in files})
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         if kind != LOCKED:

@@ -1,10 +1,12 @@
 """Ask TiKV which key ranges have commits in a time range, without reading the older data.
 
 The question is an incremental backup to the `noop` storage, which discards the files. For each
-Region in each range, the leader reports how many keys have a Put or a Delete in the time range. It
-skips the SST files that are older, bypasses the block cache, and runs on the backup threads, which
-TiKV throttles when it is busy. A response is complete for its keys: it comes from one snapshot, and
-a lock that could hide a commit is an error. Keys that no response covers are requested again.
+Region in each range, the leader reports the totals of each key's newest Put or Delete in the time
+range. It skips the SST files that are older, bypasses the block cache, and runs on the backup
+threads, which TiKV throttles when it is busy. Each thread builds a Region's files in memory.
+
+A response is complete for its keys: it comes from one snapshot, and a lock that could hide a commit
+is an error, even if other reads may bypass it. Keys that no response covers are requested again.
 
 TiKV's change feed would name the keys, but it leaves out the writes of some DDL, disturbs TiCDC's
 subscriptions when it fails, and has assertions that crash TiKV up to 8.5.3.
@@ -15,56 +17,73 @@ Source: TiKV's components/backup/src/endpoint.rs.
 from __future__ import annotations
 
 import contextlib
+import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
-from operator import attrgetter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import reduce
+from itertools import groupby, islice
+from operator import attrgetter, xor
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.clients.pd import describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.release import BACKUP_PANIC
-from bkctl.clients.tikv import DEADLINE_SECONDS, FINAL_CODES, StoreClient
+from bkctl.clients.tikv import DEADLINE_SECONDS, FINAL_CODES, Services, StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.proto import backup_service_pb2, kvrpcpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange
+from bkctl.process import progress
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
 
+if TYPE_CHECKING:
+    from bkctl.clients.pacing import Work
+
 _BATCH = 512
 _TRY_SECONDS = 300.0
+_PACED_RETRY_SECONDS, _PACED_TRY_SECONDS = 15.0, 60.0
 _MOST_LOCK_TRIES = 3
 # A new request to PD costs about as much as passing over this many Regions.
 _MOST_SKIPPED = 256
 
 
 class ChangedRange(Struct, frozen=True, gc=False):
-    """A key range with at most `keys` changed keys, or an unknown number if that is None."""
+    """A key range with at most `keys` changed keys, or an unknown number if that is None.
+
+    `crc64xor` and `size` are the other totals of the changes. A Delete counts as an empty value.
+    """
 
     start: bytes
     end: bytes
     keys: int | None
+    crc64xor: int = 0
+    size: int = 0
 
 
-class _RegionRange(Struct, frozen=True, gc=False):
+class RegionRange(Struct, frozen=True, gc=False):
     """The part of a key range in one Region. `store_id` is the leader's store, or 0 if unknown."""
 
     start: bytes
     end: bytes
     store_id: int
+    region_id: int
 
 
 class _Answers(Struct):
     """TiKV's answers to one round of requests for changed key ranges.
 
     `spans` are the ranges answered, `locked` the keys found locked, and `problem` the last failure.
+    `queued` is the number of seconds that the requests waited for their turns.
     """
 
     spans: list[ChangedRange] = []
     locked: list[bytes] = []
     problem: str = "a Region has no leader"
+    queued: float = 0.0
 
 
 class ChangeFinder:
@@ -90,6 +109,8 @@ class ChangeFinder:
         if version := BACKUP_PANIC.version_among(stores.pd.stores()):
             self.problem = f"that request can crash TiKV {version} (tikv#16394)"
         self.checked = 0
+        self._retry_seconds, self._try_seconds = DEADLINE_SECONDS, _TRY_SECONDS
+        self._running: set[Any] = set()
 
     def find(self, ranges: Sequence[KeyRange]) -> Iterator[ChangedRange]:
         """Yield the parts of ascending, disjoint ranges that may have changed, in key order.
@@ -99,12 +120,20 @@ class ChangeFinder:
         """
         pieces = self._pieces(ranges)
         while batch := list(islice(pieces, _BATCH)):
-            yield from sorted(self._find_in(batch), key=attrgetter("start"))
+            yield from sorted(self.find_in(batch), key=attrgetter("start"))
 
-    def _find_in(self, pieces: list[_RegionRange]) -> Iterator[ChangedRange]:
-        deadline, lock_tries = self._stores.pd.deadline(DEADLINE_SECONDS), Counter[bytes]()
+    def cancel(self) -> None:
+        """Give up, and end the requests on which other threads are waiting."""
+        self.problem = self.problem or "the command was interrupted"
+        for call in tuple(self._running):
+            call.cancel()
+
+    def find_in(self, pieces: list[RegionRange]) -> Iterator[ChangedRange]:
+        """Do as `find` for ranges that are cut at the Regions' bounds, but yield in any order."""
+        deadline, lock_tries = self._stores.pd.deadline(self._retry_seconds), Counter[bytes]()
         while pieces and not self.problem:
-            answers = self._ask(pieces)
+            self._ask(pieces, answers := _Answers())
+            deadline.extend(answers.queued)
             covered, gaps = _cover(pieces, answers.spans)
             yield from (span for span in covered if span.keys)
             left, has_advanced = [], bool(covered)
@@ -120,7 +149,7 @@ class ChangeFinder:
                     self._clear_locks(start, end)
                 left.append(gap)
             if has_advanced:
-                deadline = self._stores.pd.deadline(DEADLINE_SECONDS)
+                deadline = self._stores.pd.deadline(self._retry_seconds)
             elif not self.problem:
                 try:
                     deadline.wait(RetryCause.UNREACHABLE, answers.problem)
@@ -129,7 +158,7 @@ class ChangeFinder:
             pieces = list(self._pieces(left))
         yield from (ChangedRange(piece.start, piece.end, None) for piece in pieces)
 
-    def _pieces(self, ranges: Sequence[KeyRange]) -> Iterator[_RegionRange]:
+    def _pieces(self, ranges: Sequence[KeyRange]) -> Iterator[RegionRange]:
         """Split key ranges at Region boundaries.
 
         Empty ranges and undecodable boundaries are avoided, because a request with either crashes
@@ -150,17 +179,18 @@ class ChangeFinder:
                     regions = self._stores.pd.scan_regions(key, encode(ranges[-1].end_key))
                     region = next(regions)
                 stop = decode(region.end_key) if b"" < region.end_key < upper else end
-                yield _RegionRange(start, stop, region.leader.store_id if region.leader else 0)
+                store_id = region.leader.store_id if region.leader else 0
+                yield RegionRange(start, stop, store_id, region.id)
                 start = stop
 
-    def _ask(self, pieces: Sequence[_RegionRange]) -> _Answers:
+    def _ask(self, pieces: Sequence[RegionRange], answers: _Answers) -> None:
         """Ask the Region leaders how many keys changed in each of the key ranges `pieces`.
 
         Each store gets one request, and the requests run concurrently.
         """
         import grpc
 
-        by_store, answers = defaultdict[int, list[_RegionRange]](list), _Answers()
+        by_store = defaultdict[int, list[RegionRange]](list)
         for piece in pieces:
             by_store[piece.store_id].append(piece)
         by_store.pop(0, None)
@@ -172,8 +202,11 @@ class ChangeFinder:
                 except RegionRefusedError as e:
                     answers.problem = str(e)
                     continue
-                calls[store_id] = service.backup(self._request(own), timeout=_TRY_SECONDS)
-                stack.callback(calls[store_id].cancel)
+                call = service.backup(self._request(own), timeout=self._try_seconds)
+                calls[store_id] = call
+                self._running.add(call)
+                stack.callback(self._running.remove, call)
+                stack.callback(call.cancel)
             for store_id, call in calls.items():
                 answers.problem = f"store {store_id} does not lead a Region that PD says it leads"
                 try:
@@ -184,9 +217,8 @@ class ChangeFinder:
                     self._stores.forget(store_id)
                     if isinstance(e, grpc.Call) and e.code().name in FINAL_CODES:
                         self.problem = answers.problem
-        return answers
 
-    def _request(self, pieces: Sequence[_RegionRange]) -> backup_service_pb2.BackupRequest:
+    def _request(self, pieces: Sequence[RegionRange]) -> backup_service_pb2.BackupRequest:
         return backup_service_pb2.BackupRequest(
             cluster_id=self._stores.pd.cluster_id,
             start_key=pieces[0].start,
@@ -203,7 +235,10 @@ class ChangeFinder:
         error = response.error
         if not response.HasField("error"):
             keys = sum(file.total_kvs for file in response.files) or len(response.files)
-            answers.spans.append(ChangedRange(response.start_key, response.end_key, keys))
+            crc = reduce(xor, (file.crc64xor for file in response.files), 0)
+            size = sum(file.total_bytes for file in response.files)
+            span = ChangedRange(response.start_key, response.end_key, keys, crc, size)
+            answers.spans.append(span)
             self.checked += 1
         elif error.kv_error.HasField("locked"):
             answers.locked.append(error.kv_error.locked.key)
@@ -212,8 +247,52 @@ class ChangeFinder:
         self._on_progress()
 
 
+class PacedFinder(ChangeFinder):
+    """A finder that asks about one Region at a time, so that TiKV uses one thread for a request.
+
+    Each request runs within `turn`, which gets the store's services and ID. Several threads may
+    call `find_in` at once.
+    """
+
+    def __init__(
+        self,
+        stores: StoreClient,
+        start_ts: int,
+        end_ts: int,
+        clear_locks: Callable[[bytes, bytes], None],
+        turn: Callable[[Services, int], contextlib.AbstractContextManager[Work]],
+    ) -> None:
+        super().__init__(stores, start_ts, end_ts, clear_locks, progress.made)
+        self._retry_seconds, self._try_seconds = _PACED_RETRY_SECONDS, _PACED_TRY_SECONDS
+        self._turn = turn
+
+    def by_region(self, ranges: Sequence[KeyRange]) -> Iterator[list[RegionRange]]:
+        """Cut ranges such as `find` takes into the lists that `find_in` needs one request for."""
+        return _by_region(self._pieces(ranges))
+
+    def _ask(self, pieces: Sequence[RegionRange], answers: _Answers) -> None:
+        for own in _by_region(each for each in pieces if each.store_id):
+            try:
+                services = self._stores.services_of(own[0].store_id)
+            except RegionRefusedError as e:
+                answers.problem = str(e)
+                continue
+            queued_at, known = time.monotonic(), len(answers.spans)
+            with progress.waiting(), self._turn(services, own[0].store_id) as work:
+                answers.queued += time.monotonic() - queued_at
+                if not self.problem:
+                    super()._ask(own, answers)
+                work.size = sum(each.size for each in answers.spans[known:])
+
+
+def _by_region(pieces: Iterable[RegionRange]) -> Iterator[list[RegionRange]]:
+    for _, own in groupby(pieces, attrgetter("region_id")):
+        while batch := list(islice(own, _BATCH)):
+            yield batch
+
+
 def _cover(
-    pieces: Sequence[_RegionRange], spans: list[ChangedRange]
+    pieces: Sequence[RegionRange], spans: list[ChangedRange]
 ) -> tuple[list[ChangedRange], list[KeyRange]]:
     """Match TiKV's responses `spans` to the requested key ranges `pieces`.
 
@@ -229,7 +308,7 @@ def _cover(
                 gaps.append(KeyRange(start, span.start))
                 start = span.start
             if start < (stop := min(span.end, piece.end)):
-                covered.append(ChangedRange(start, stop, span.keys))
+                covered.append(replace(span, start=start, end=stop))
                 start = stop
         if start < piece.end:
             gaps.append(KeyRange(start, piece.end))

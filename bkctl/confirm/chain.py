@@ -75,7 +75,10 @@ class Piece(Struct, eq=False, gc=False):
 
 
 class DraftChain:
-    """Reads `draft` on top of `base` as a restore would. Raises CorruptionError or StorageError."""
+    """Reads `draft` on top of `base` as a restore would. Raises CorruptionError or StorageError.
+
+    `continued` has the keys of which the draft has only the changes.
+    """
 
     def __init__(
         self, storage: Storage, draft: Draft, base: BaseChain | None, cipher: Cipher | None
@@ -86,8 +89,8 @@ class DraftChain:
         covered = draft.report.covered or ()
         self._in_full = KeySet.of(each.keys for each in covered if not each.start_ts)
         continued = KeySet.of(each.keys for each in covered) - self._in_full
-        self._continued = continued & (base.complete_keys if base else NO_KEYS)
-        self._usable = self._in_full | self._continued
+        self.continued = continued & (base.complete_keys if base else NO_KEYS)
+        self._usable = self._in_full | self.continued
 
     def pieces(self, keys: KeySet) -> Iterator[Piece]:
         """Cut `keys` into pieces, in key order, without reading a data file."""
@@ -125,7 +128,7 @@ class DraftChain:
                     yield file, usable.has(file.keys) and in_full.has(file.keys)
 
         layers = [marked(self.new_files(keys), self._usable, self._in_full)]
-        for backup, usable in self._earlier.usable(self._continued):
+        for backup, usable in self._earlier.usable(self.continued):
             for family in backup.index.families:
                 layers.append(marked(backup.files(keys.span, family), usable, backup.index.in_full))
         return iter(heapq.merge(*layers, key=lambda each: each[0].start_key))
@@ -137,7 +140,7 @@ class DraftChain:
 
     def layers(self, keys: KeySet) -> Layers:
         """Return the files from which `keys` are read, by backup, oldest first."""
-        earlier = list(self._earlier.newest_first(keys & self._continued))
+        earlier = list(self._earlier.newest_first(keys & self.continued))
         return *reversed(earlier), self.new_layer(keys, len(earlier))
 
     def new_layer(self, keys: KeySet, number: int = 0) -> ExcerptLayer:

@@ -7,7 +7,9 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from bkctl.clients.changed_ranges import PacedFinder
 from bkctl.clients.checksum import ASKABLE_KEYS, SCANNABLE_IN_V2, Checksums
+from bkctl.clients.locks import LockResolver
 from bkctl.clients.pacing import Pacing, Pauses
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of
@@ -104,6 +106,15 @@ class ClusterSnapshot:
     def scan(self, keys: KeyRange, limit: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Return up to `limit` pairs of `scannable` keys of one Region, and where those end."""
         return self.checksums.scan(self._client_for(keys.start_key), keys, limit)
+
+    def changes_since(self, start_ts: int) -> PacedFinder:
+        """Return a client for the totals of later commits, which shares the checksums' pace."""
+
+        def clear_locks(start: bytes, end: bytes) -> None:
+            if self._access.resolves_locks:
+                LockResolver(self._stores, self._stores.bypassed).resolve(start, end, self._ts)
+
+        return PacedFinder(self._stores, start_ts, self._ts, clear_locks, self.checksums.turn)
 
     def tables_with(self, keys: KeySet) -> Iterator[tuple[str, KeySet]]:
         """Yield the name of each table that may have any of `keys`, with those keys."""

@@ -1,4 +1,4 @@
-"""Ask TiKV for the checksums of a full backup's finished files, while its scan continues.
+"""Ask TiKV about a backup's finished key ranges, while its scan continues.
 
 The answers are only a cache. The comparison still cuts its pieces from the requested keys, and asks
 for whatever is missing, so no error matters here. They are no progress either, or a backlog of them
@@ -8,9 +8,12 @@ would hide a scan that is stuck.
 from __future__ import annotations
 
 import threading
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from contextlib import suppress
 
 from bkctl.clients.checksum import Sums
+from bkctl.confirm.changes import ChangeQuery, ChangeTotals, cut_at
 from bkctl.confirm.cluster import ClusterAccess, ClusterSnapshot
 from bkctl.confirm.queues import StoreQueues
 from bkctl.confirm.rotation import distance, first_cursor
@@ -22,18 +25,20 @@ EarlyAnswers = dict[bytes, tuple[KeySet, Sums]]
 """Keys and their sums, by their first key."""
 
 
-class EarlyChecksums:
-    """Fills `answers` for the ranges that it is given, while another thread calls `run`."""
+class EarlyRequests(ABC):
+    """Asks about the ranges that it is given, while another thread calls `run`."""
 
     def __init__(self, access: ClusterAccess) -> None:
-        self._access, self._cursor = access, first_cursor(access.end_ts)
+        self._access = access
         self._news, self._is_over = threading.Condition(), False
         self._finished: list[KeyRange] = []
-        self._queues: StoreQueues[KeySet] = StoreQueues()
-        self.answers: EarlyAnswers = {}
+
+    @abstractmethod
+    def add_range(self, keys: KeyRange, files: Iterable[KeyRange]) -> None:
+        """Note a finished range, and the keys of its files."""
 
     def add(self, keys: KeyRange) -> None:
-        """Note the keys of a finished file."""
+        """Note keys that need an answer of their own."""
         with self._news:
             self._finished.append(keys)
             self._news.notify()
@@ -45,7 +50,7 @@ class EarlyChecksums:
             self._news.notify_all()
 
     def run(self) -> None:
-        """Ask about finished files until `stop` is called, or the cluster fails."""
+        """Ask about finished keys until `stop` is called, or the cluster fails."""
         access = self._access
         with self._news:
             self._news.wait_for(lambda: self._finished or self._is_over)
@@ -53,12 +58,63 @@ class EarlyChecksums:
             self._check()
             with access.connect() as pd, pd.ending_if(access.is_cancelled):
                 cluster = ClusterSnapshot(pd, access, self._check)
-                keys = cluster.comparable()
-                with pd.threads(count := cluster.threads, "early") as threads:
-                    try:
-                        list(threads.map(lambda _: self._ask(cluster, keys), range(count)))
-                    finally:
-                        self.stop()
+                self._ask_all(cluster, cluster.comparable())
+
+    @abstractmethod
+    def _ask_all(self, cluster: ClusterSnapshot, comparable: KeySet) -> None: ...
+
+    def _check(self) -> None:
+        if not self._is_over:
+            try:
+                self._access.check_gc()
+            except ClusterError:
+                self.stop()
+        if self._is_over or self._access.is_cancelled():
+            raise ClusterError("the scan has ended")
+
+
+class EarlyTotals(EarlyRequests):
+    """Fills `totals` with the changes since `start_ts`, for an incremental backup."""
+
+    def __init__(self, access: ClusterAccess, start_ts: int) -> None:
+        super().__init__(access)
+        self._start_ts, self.totals = start_ts, ChangeTotals()
+
+    def add_range(self, keys: KeyRange, files: Iterable[KeyRange]) -> None:
+        with self._news:
+            for each in cut_at(KeySet.of([keys]), files):
+                self.add(each)
+
+    def _ask_all(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
+        progress.ignore_this_thread()
+        query = ChangeQuery(cluster, self._start_ts, self.totals, self._check, is_early=True)
+        while not (self._is_over or query.refusal):
+            self._check()
+            with self._news:
+                self._news.wait_for(lambda: self._finished or self._is_over)
+                finished, self._finished = self._finished, []
+            query.ask(cut_at(comparable & KeySet.of(finished), finished))
+
+
+class EarlyChecksums(EarlyRequests):
+    """Fills `answers` with the checksums of a full backup's files."""
+
+    def __init__(self, access: ClusterAccess) -> None:
+        super().__init__(access)
+        self._cursor = first_cursor(access.end_ts)
+        self._queues: StoreQueues[KeySet] = StoreQueues()
+        self.answers: EarlyAnswers = {}
+
+    def add_range(self, keys: KeyRange, files: Iterable[KeyRange]) -> None:
+        for each in files:
+            self.add(each)
+
+    def _ask_all(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
+        with cluster.pd.threads(count := cluster.threads, "early") as threads:
+            try:
+                list(threads.map(lambda _: self._ask(cluster, comparable), range(count)))
+            finally:
+                self.stop()
 
     def _ask(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
         progress.ignore_this_thread()
@@ -86,12 +142,3 @@ class EarlyChecksums:
                     return task
                 self._news.wait()
         return None
-
-    def _check(self) -> None:
-        if not self._is_over:
-            try:
-                self._access.check_gc()
-            except ClusterError:
-                self.stop()
-        if self._is_over or self._access.is_cancelled():
-            raise ClusterError("the scan has ended")

@@ -20,7 +20,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ExcerptLayer
 from bkctl.storage.base import read_many
 
-PLACES, _LEAST_PLACES = 400, 8
+PLACES, FEW_PLACES, _LEAST_PLACES = 400, 24, 8
 # A run reads a file of each backup that has changed its piece, and a sample at most this many.
 _MOST_READS, _PROBES = 1200, 4
 # The shares of the places that ignore the night's changes.

@@ -1,10 +1,11 @@
 """Have TiKV confirm a backup before it is published.
 
-1. sample    compare a few hundred short runs pair by pair, and validate a few new files
-2. compare   the next pieces with the leaders' checksums, while there is time
-3. examine   after a difference that no import explains, all other keys too
-4. scan      the keys that differ again, in full and from new snapshots
-5. ask       TiKV again about those that still differ, because an import changes the past
+1. total     an incremental backup's changes, and compare checksums where TiKV has other totals
+2. sample    compare short runs pair by pair, and validate a few new files
+3. compare   checksums while there is time: first where GC may have hidden a delete, then in turn
+4. examine   after a difference that no import explains, all other keys too
+5. scan      the keys that differ again, in full and from new snapshots
+6. ask       TiKV again about those that still differ, because an import changes the past
 
 No error ends the backup. The keys that it affects are reported as not compared.
 """
@@ -21,19 +22,20 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.clients.etcd import is_importing
 from bkctl.clients.pd import PdClient
 from bkctl.confirm.chain import Draft, DraftChain, Piece
+from bkctl.confirm.changes import ChangeQuery, ChangeTotals, share_of_changes
 from bkctl.confirm.cluster import GC_PASSED, ClusterAccess, ClusterSnapshot
 from bkctl.confirm.comparison import Comparison
 from bkctl.confirm.early import EarlyAnswers
 from bkctl.confirm.rotation import first_cursor, next_pieces, turn_of
 from bkctl.confirm.sample import Sample
 from bkctl.errors import BkctlError, ClusterError
-from bkctl.keys import KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.process import idle, phases
 from bkctl.process.events import Routine
 from bkctl.process.shortage import describe_failure
@@ -49,6 +51,8 @@ if TYPE_CHECKING:
 # The unchanged data needs no download, and is all compared between two weekly full backups.
 _UNCHANGED_SHARE, _LEAST_BYTES = 1 / 6, 256 << 10
 _LEAST_SECONDS = 300
+# A brief sample would save little in a chain of at most this size.
+_MAX_SMALL_CHAIN_BYTES = 1 << 20
 # The bytes per second that one process compares pair by pair: at worst, and at best.
 _SLOWEST_RATE, _FASTEST_RATE = 5 << 20, 50 << 20
 _POLL_SECONDS = 1.0
@@ -61,6 +65,9 @@ class ConfirmRequest(Struct, frozen=True, kw_only=True):
 
     - `share`: the part of the chain that is compared however long it takes, or None.
     - `scan_seconds`, `early`: the scan's duration, and the checksums that TiKV gave meanwhile.
+    - `totals`: the totals of the changes that TiKV gave meanwhile.
+    - `rewritten`: returns the keys whose oldest versions a compaction may have removed since the
+      base backup.
     - `is_archive`: whether the data files are in a storage class that cannot be read.
     - `was_importing`: whether an import was running between the end timestamp and the snapshots.
     - `scan_again`: saves keys in full from new snapshots. It returns the new draft and the keys
@@ -75,6 +82,8 @@ class ConfirmRequest(Struct, frozen=True, kw_only=True):
     share: float | None
     scan_seconds: float
     early: EarlyAnswers
+    totals: ChangeTotals = field(default_factory=ChangeTotals)
+    rewritten: Callable[[], KeySet] = lambda: ALL_KEYS
     is_archive: bool
     was_importing: bool
     scan_again: Callable[[KeySet], tuple[Draft, KeySet] | None]
@@ -100,10 +109,12 @@ def confirm(draft: Draft, request: ConfirmRequest) -> Confirmation:
 def not_compared(base: BaseChain | None, reason: str) -> Confirmation:
     """Return the result of a backup that compared nothing, and so leaves the cursors in place."""
     turns = base.confirmation.turns if base and base.confirmation else (0, 0)
-    return Confirmation(not_compared=1.0, reason=reason, sample_failure=reason, turns=turns)
+    found = Confirmation(not_compared=1.0, reason=reason, sample_failure=reason, turns=turns)
+    return replace(found, changes_share=0.0) if base else found
 
 
 class _Run:
+    _chain: DraftChain
     _cluster: ClusterSnapshot
     _sums: Comparison
     _sample: Sample
@@ -114,7 +125,8 @@ class _Run:
         self._seconds = max(_LEAST_SECONDS, request.scan_seconds)
         self._deadline = time.monotonic() + self._seconds
         self._lost_hold, self._weight, self._thread = "", 0, threading.get_ident()
-        self._step, self._shows_at = "comparing a sample of the backup with TiKV", 0.0
+        self._no_totals = ""
+        self._step, self._shows_at = "comparing the backup with TiKV", 0.0
 
     @property
     def bytes_read(self) -> int:
@@ -138,8 +150,9 @@ class _Run:
         cluster = self._cluster = ClusterSnapshot(pd, request.cluster, self._check)
         asked = cluster.comparable() - KeySet.of(each.keys for each in report.uncovered)
         if not asked:
-            return Confirmation(share=1.0)
-        chain, lagging = self._chain_of(self._draft), _lagging_keys(report)
+            return Confirmation(share=1.0, changes_share=1.0 if request.base else None)
+        chain = self._chain = self._chain_of(self._draft)
+        lagging = _lagging_keys(report)
         sums = self._sums = Comparison(chain, cluster, request.early, self._check, self._wait)
         sample = self._sample = Sample(chain, cluster, self._check, self._wait, self._spent)
         pieces: list[Piece] = []
@@ -153,28 +166,76 @@ class _Run:
         sums.reason = _LAGGING if left_out else ""
         for piece in pieces:
             sums.accept_early(piece)
+        keys = asked - KeySet.of(each.keys.span for each in left_out)
+        equal, unequal = self._compare_changes(keys, pieces) if request.base else (NO_KEYS, [])
+        is_large = self._weight > _MAX_SMALL_CHAIN_BYTES
+        is_brief = is_large and bool(request.base) and not keys - self._with_confirmed(equal)
         if not request.is_archive:
-            keys = asked - KeySet.of(each.keys.span for each in left_out)
-            self._compare_sample(keys, pieces)
+            self._compare_sample(keys, pieces, is_brief=is_brief)
+        # A delete that GC has removed is missing from TiKV's totals, even if the backup lacks it.
+        if equal and self._may_be_collected():
+            rewritten = equal & request.rewritten()
+            equal -= rewritten
+            unequal += self._compare_checksums(rewritten, pieces)
         due, turns = self._compare_share(pieces)
         result = Confirmation(turns=turns)
         if self._suspects:
             result = self._examine(pieces, result, is_complete=not left_out)
-        missed = sum(each.weight for each in (*due, *left_out) if not sums.has_verdict(each))
+        if request.base is not None:
+            result = replace(result, changes_share=self._changes_share(asked, equal))
+        missed = sum(e.weight for e in {*due, *unequal, *left_out} if not sums.has_verdict(e))
         share = self._confirmed_share()
         return replace(
             result,
             share=share,
             not_compared=math.ceil(1e4 * missed / self._weight) / 1e4,
-            reason=sums.reason if missed else "",
+            reason=(sums.reason if missed else "") or self._no_totals,
             sampled_pairs=sample.pairs,
             sample_failure=sums.reason if request.is_archive and not share else sample.failure,
         )
 
-    def _compare_sample(self, keys: KeySet, pieces: list[Piece]) -> None:
+    def _compare_changes(self, keys: KeySet, pieces: list[Piece]) -> tuple[KeySet, list[Piece]]:
+        """Return the keys with the right totals, and the pieces that needed checksums instead."""
+        chain, totals, report = self._chain, self._request.totals, self._draft.report
+        self._step = "comparing the backup's changes with TiKV"
+        continued = keys & chain.continued
+        files = list(chain.new_files(continued)) if continued else []
+        query = ChangeQuery(self._cluster, report.start_ts, totals, self._check)
+        if query.refusal:
+            return NO_KEYS, []
+        self._no_totals = query.ask_rest(continued, files)
+        equal, unequal = totals.compare(continued, files)
+        compared = self._compare_checksums(unequal | (keys - continued), pieces)
+        self._deadline = max(self._deadline, time.monotonic() + _LEAST_SECONDS / 2)  # The sample's.
+        return equal, compared
+
+    def _compare_checksums(self, keys: KeySet, pieces: list[Piece]) -> list[Piece]:
+        """Compare the pieces that have any of `keys`, in a random order, and return them."""
+        readable = (e for e in pieces if e.totals is not None or not self._request.is_archive)
+        own = (each for each in readable if any(map(keys.meets, each.keys.ranges)))
+        self._sums.compare(due := next_pieces(own, first_cursor(self._draft.report.end_ts), 1))
+        return due
+
+    def _may_be_collected(self) -> bool:
+        """Return whether GC may have removed deletes that are newer than the base backup."""
+        with suppress(ClusterError):
+            return self._cluster.pd.gc_safe_point() > self._draft.report.start_ts
+        return True
+
+    def _with_confirmed(self, keys: KeySet) -> KeySet:
+        return keys | KeySet.of(e for piece in self._sums.confirmed for e in piece.keys.ranges)
+
+    def _changes_share(self, asked: KeySet, equal: KeySet) -> float:
+        suspects = KeySet.of(each for piece in self._suspects for each in piece.keys.ranges)
+        unconfirmed = (asked - self._with_confirmed(equal)) | suspects
+        return share_of_changes(self._chain.new_files(asked), unconfirmed)
+
+    def _compare_sample(self, keys: KeySet, pieces: list[Piece], *, is_brief: bool) -> None:
         """Compare the sample, and then the checksums of the pieces in which it has faults."""
         sample, rng = self._sample, random.Random(self._draft.report.end_ts)
-        sample.compare(keys, pieces, rng, is_incremental=self._request.base is not None)
+        self._step = "comparing a sample of the backup with TiKV"
+        is_incremental = self._request.base is not None
+        sample.compare(keys, pieces, rng, is_incremental=is_incremental, is_brief=is_brief)
         self._step = "comparing the backup with TiKV's checksums"
         for piece in sample.unequal:
             self._sums.forget(piece)
@@ -198,6 +259,7 @@ class _Run:
         if not (base and share):
             own = next_pieces(kinds[0], turns[0], _UNCHANGED_SHARE if base else 1, _LEAST_BYTES)
             last = self._sums.compare(due := own)
+            last = own[-1] if own and all(map(self._sums.has_verdict, own)) else last
             turns[0] = turns[0] if last is None else turn_of(last.keys)
         return due, (turns[0], turns[1])
 
@@ -255,7 +317,7 @@ class _Run:
             second = request.scan_again(KeySet.of(each.keys.span for each in suspects))
         self._allow_time(suspects)
         if second is not None:
-            chain = self._chain_of(second[0])
+            chain = self._chain = self._chain_of(second[0])
             sums.compare_again(chain, second[1])
             sample.compare_again(chain, examines=is_hidden)
         gone = set(suspects).difference(self._suspects)

@@ -5,6 +5,9 @@ recorded totals right. Its power depends on the number of places, so its cost ne
 data: 200 places miss a fault in 5% of the rows once in 28,000 backups. A long chain gets fewer
 places. Once the budget of requests or bytes is spent, only a kind without a finished run gets
 a few more attempts.
+
+A brief sample follows equal totals of all changes. It only has to show that the files hold what
+their totals say, and its budget depends on the size of the new files.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from msgspec import Struct
 
 from bkctl.confirm.chain import DraftChain, Layers, Pairs, Piece
 from bkctl.confirm.cluster import ClusterSnapshot
-from bkctl.confirm.places import PLACES, FilePlaces, Places
+from bkctl.confirm.places import FEW_PLACES, PLACES, FilePlaces, Places
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -36,6 +39,7 @@ _RUN_BYTES, _RUN_REQUESTS = 32 << 10, 8
 _RUN_PURGED = 2
 # A file that is opened takes two or three requests. The validations may exceed the runs' bytes.
 _MOST_OPENED, _MOST_BYTES, _MORE_BYTES = 1600, 180 << 20, 90 << 20
+_MAX_BRIEF_BYTES = 2 << 20
 # All changes can be in the piece whose turn comes last, so the other runs leave them this share.
 _FOR_CHANGES = 0.25
 _LATE_ATTEMPTS = 3
@@ -115,12 +119,21 @@ class Sample:
         return sum(self._pairs.values())
 
     def compare(
-        self, keys: KeySet, pieces: Sequence[Piece], rng: random.Random, *, is_incremental: bool
+        self,
+        keys: KeySet,
+        pieces: Sequence[Piece],
+        rng: random.Random,
+        *,
+        is_incremental: bool,
+        is_brief: bool = False,
     ) -> None:
         """Compare runs at random places in the `pieces` of `keys`, and validate a few new files."""
-        places = Places(self._chain, pieces, rng)
-        self._budget = self._spent()[0] + _MOST_OPENED, self._spent()[1] + _MOST_BYTES
-        count = places.affordable(PLACES)
+        places, most_bytes = Places(self._chain, pieces, rng), _MOST_BYTES
+        if is_brief:
+            new_bytes = sum(each.size for each in self._chain.new_files(keys))
+            most_bytes = min(most_bytes, _MAX_BRIEF_BYTES + new_bytes // 2)
+        self._budget = self._spent()[0] + _MOST_OPENED, self._spent()[1] + most_bytes
+        count = places.affordable(min(PLACES, FEW_PLACES) if is_brief else PLACES)
         changed = places.among_changes(keys, count // 2) if is_incremental else []
         count = count // 2 if changed else count
         anywhere = places.in_files(count)

@@ -84,7 +84,7 @@ class World:
             is_cancelled=lambda: self.is_cancelled,
             **unused,
         )
-        draft = Draft(SimpleNamespace(end_ts=self.nights, uncovered=(), covered=()), ())
+        draft = Draft(SimpleNamespace(start_ts=0, end_ts=self.nights, uncovered=(), covered=()), ())
         request = run.ConfirmRequest(
             cluster=access,
             storage=NoopStorage(),
@@ -135,6 +135,9 @@ class Tikv:
     def seconds_shunned(self):
         return 0
 
+    def changes_since(self, start_ts):
+        return SimpleNamespace(problem="this release must not be asked for totals")
+
     def regions(self, keys):
         return (keys_of(n).span for n in range(self.world.count))
 
@@ -158,6 +161,8 @@ class Tikv:
 
 
 class Chain:
+    continued = ASKABLE_KEYS
+
     def __init__(self, world):
         self.world, self.wrong, self.missing = world, set(world.wrong), set(world.missing)
         self.corrupt, self.lost = set(world.corrupt), [0] * world.count

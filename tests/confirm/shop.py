@@ -5,6 +5,8 @@ import random
 
 from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
+from tests.support.fake_cluster.data import Change
+from tests.support.fake_cluster.records import parse_write
 from tests.tidb.made import MadeTidb, index, number, row_key
 
 NAMES = "orders", "items", "users"
@@ -40,6 +42,19 @@ class Shop(MadeTidb):
             self.insert(table_id, updated, self.rng.randbytes(12))
             self.put(row_key(table_id, number(deleted)), None)
             self.cluster.commit_lock(self.prefix + row_key(table_id, number(locked)))
+
+    def collect_garbage(self):
+        """Move the safe point to now, and remove the old versions and all deletes, as GC does."""
+        self.cluster.placement.safe_point = self.cluster.now()
+        for store in self.cluster.state.stores.values():
+            gone, decided = [], None
+            for key, record in store.data.scan("write", b"z", b""):
+                kind = parse_write(record).kind
+                if key[:-8] == decided or kind != "P":
+                    gone.append(Change("write", key, None))
+                decided = key[:-8] if kind in "PD" else decided
+            store.data.write(gone)
+            store.data.compact()
 
     def flush(self):
         for store in self.cluster.state.stores.values():

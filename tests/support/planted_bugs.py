@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import bkctl
+from bkctl.codec.memcomparable import encode
 
 _BATCH = "                if scans_all_keys:\n                    batch"
 _DECIDES = "decides = (types == PUT) | (types == DELETE)"
@@ -159,7 +160,44 @@ def plant(bug: str, folder: Path) -> dict[str, str]:
     name, old, new = (BUGS | RARE_BUGS | TIMESTAMP_BUGS | RAISING_BUGS)[bug]
     path = Path(bkctl.__file__).parent / name
     assert path.read_text().count(old) == 1, f"{name} no longer has the text of this bug"
+    return _with_source(path, path.read_text().replace(old, new) + _AS_IF_LARGE, folder)
+
+
+_IN_ONE_CHANGE = """
+def begin(self, task, saver, brange, *rest, usual=BackupWriter.__init__):
+    usual(self, task, saver, brange, *rest)
+    self.has_changes = task.start_ts and not brange.takes_all
+
+def write(self, entries, long_values, usual=BackupWriter.write):
+    keys = [each[:-TS_SIZE] for each in entries.keys.tolist()]
+    if not self.has_changes or {victim!r} not in keys:
+        return usual(self, entries, long_values)
+    at = keys.index({victim!r})
+    longs = [int(entries.is_long[:stop].sum()) for stop in (at, at + 1)]
+    if {alters}:
+        values = long_values.tolist()
+        values[longs[0]] = values[longs[0]][:-1] + bytes([values[longs[0]][-1] ^ 1])
+        return usual(self, entries, ByteStrings.of(values))
+    if at:
+        usual(self, entries.slice(0, at), long_values.slice(0, longs[0]))
+    if at + 1 < len(keys):
+        usual(self, entries.slice(at + 1, len(keys)), long_values.slice(longs[1], len(long_values)))
+
+BackupWriter.__init__, BackupWriter.write = begin, write
+"""
+
+
+def plant_in_one_change(key: bytes, folder: Path, *, alters: bool = False) -> dict[str, str]:
+    """Like `plant`, with a bug that leaves one key's change out, or `alters` its long value.
+
+    A range that is saved in full stays right, so a second scan corrects the fault.
+    """
+    path = Path(bkctl.__file__).parent / "source/worker/sst_pair_writer.py"
+    bug = _IN_ONE_CHANGE.format(victim=b"z" + encode(key), alters=alters)
+    return _with_source(path, path.read_text() + bug, folder)
+
+
+def _with_source(path: Path, source: str, folder: Path) -> dict[str, str]:
     folder.mkdir(parents=True, exist_ok=True)
-    hook = _HOOK.format(source=path.read_text().replace(old, new) + _AS_IF_LARGE, path=str(path))
-    (folder / "sitecustomize.py").write_text(hook)
+    (folder / "sitecustomize.py").write_text(_HOOK.format(source=source, path=str(path)))
     return {"PYTHONPATH": str(folder)}

@@ -188,6 +188,7 @@ def _public_report(report: Report) -> Report:
 def _public_confirmation(true: Confirmation) -> Confirmation:
     return Confirmation(
         share=true.share,
+        changes_share=true.changes_share,
         not_compared=true.not_compared,
         reason=true.reason and _HIDDEN,
         difference=true.difference and f"its data differs from TiKV's; {_HIDDEN}",

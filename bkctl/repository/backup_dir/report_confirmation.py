@@ -17,6 +17,7 @@ class Confirmation(Struct, frozen=True):
     """The result of comparing a backup and its base backups with TiKV.
 
     - `share`: the part of the chain's data that TiKV has confirmed, from 0 to 1.
+    - `changes_share`: the same for an incremental backup's changes; None if it is not recorded.
     - `not_compared`, `reason`: the part that was due but could not be compared, and why.
     - `difference`: describes the wrong data that the backup has, or is empty.
     - `is_undecided`: whether that data only may be wrong.
@@ -43,6 +44,7 @@ class Confirmation(Struct, frozen=True):
     bytes_read: Count = 0
     seconds: Number = 0.0
     is_undecided: bool = False
+    changes_share: _Share | None = None
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the `confirmation` object of report.json, whose `postponed` is always empty."""

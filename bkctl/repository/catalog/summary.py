@@ -204,6 +204,7 @@ class BackupFacts(Struct, frozen=True):
     is_salvaged: bool = False
     later_commits: str = ""
     confirmed: float = 0.0
+    confirmed_changes: float | None = None
     difference: str = ""
     ends_chain: bool = False
     doubts_bases: bool = False
@@ -903,6 +904,7 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         is_salvaged=bool(report and report.is_salvaged),
         later_commits=report.later_commits if report else "",
         confirmed=confirmation.share,
+        confirmed_changes=confirmation.changes_share,
         difference=confirmation.difference,
         ends_chain=confirmation.ends_chain,
         doubts_bases=confirmation.doubts_bases,

@@ -12,6 +12,7 @@ from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
 from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
 from bkctl.repository.catalog.log_truncation import Truncation
+from bkctl.repository.catalog.summary import BackupFacts
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_share
 from bkctl.ui.terminal.output import Page
@@ -91,7 +92,10 @@ def _chain_document(status: RepositoryStatus, chain: ChainHealth) -> dict[str, o
         "running_since": chain.running_since or None,
         "restore": {"backups": [each.name for each in chain.chain], "size": chain.size},
         "verified": _verified_document(chain.verified),
-        "confirmed": [{"name": e.name, "share": e.facts.confirmed} for e in chain.chain],
+        "confirmed": [
+            {"name": e.name, "share": e.facts.confirmed, "changes_share": e.facts.confirmed_changes}
+            for e in chain.chain
+        ],
         "findings": [
             {"backup": e.backup or None, "current": e.is_current, **_finding_document(e.finding)}
             for e in chain.problems
@@ -203,7 +207,7 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         )
         up_to = f", up to {chain.verified.name}" if chain.verified else ""
         yield "verified", _verified_text(chain.verified, status.now) + up_to
-        yield "confirmed", _confirmed_text([each.facts.confirmed for each in chain.chain])
+        yield "confirmed", _confirmed_text([each.facts for each in chain.chain])
     else:
         yield "restorable", "no complete backup"
     if chain.running_since:
@@ -284,11 +288,15 @@ def _verified_text(verified: Verified | None, now: float) -> str:
     return f"{format_duration(max(0, now - verified.at))} ago at level {verified.level}"
 
 
-def _confirmed_text(shares: list[float]) -> str:
-    if not any(shares):
+def _confirmed_text(chain: list[BackupFacts]) -> str:
+    if not any(each.confirmed or each.confirmed_changes for each in chain):
         return "nothing by TiKV's checksums"
-    newest = f", {format_share(shares[-1])} of the chain with the newest" if shares[1:] else ""
-    return f"by TiKV: {format_share(shares[0])} of the full backup{newest}"
+    text, newest = f"by TiKV: {format_share(chain[0].confirmed)} of the full backup", chain[-1]
+    if newest.confirmed_changes is not None:
+        return f"{text}, {format_share(newest.confirmed_changes)} of the newest backup's changes"
+    if len(chain) > 1:
+        return f"{text}, {format_share(newest.confirmed)} of the chain with the newest"
+    return text
 
 
 def _time(ts: int) -> str:

@@ -40,8 +40,11 @@ def print_figures(page: Page, report: Report) -> None:
     )
     if (found := report.confirmation) is not None:
         of = "the chain" if report.start_ts else "the backup"
+        shares = f"{format_share(found.share)} of {of}"
+        if found.changes_share is not None:
+            shares = f"{format_share(found.changes_share)} of the changes and {shares}"
         facts = (
-            f"confirmed {format_share(found.share)} of {of} in {format_duration(found.seconds)}",
+            f"confirmed {shares} in {format_duration(found.seconds)}",
             f"sampled {format_count(found.sampled_pairs, 'pair')}" if found.sampled_pairs else "",
             f"{format_share(found.not_compared)} not compared" if found.not_compared else "",
             found.difference,

@@ -1,4 +1,4 @@
-"""A fake Backup service, which counts the keys of an incremental backup to noop storage."""
+"""A fake Backup service, which reports the totals of an incremental backup to noop storage."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from bkctl.codec.proto.backup_service_pb2 import BackupRequest, BackupResponse
 from bkctl.codec.proto.backup_service_pb2_grpc import BackupServicer
 from tests.support.fake_cluster.calls import Calls
 from tests.support.fake_cluster.faults import Fault
-from tests.support.fake_cluster.reading import Read, rows
+from tests.support.fake_cluster.reading import Read, checksum, rows
 from tests.support.fake_cluster.records import decode_key, encode_key, parse_write, split_version
 from tests.support.fake_cluster.regions import Region
 from tests.support.fake_cluster.state import State, Store
@@ -52,20 +52,26 @@ class BackupService(BackupServicer):
                 peer=region.leader.message(),
             )
             self._state.region_for(self._store, ours)
+            values = {}
             for row in rows(self._store.data, start, end, Read(request.end_version)):
+                values[row.raw_key] = row.value
                 if row.lock is not None:
                     locked = kvrpcpb_pb2.KeyError(locked=row.lock.info(row.raw_key))
                     return BackupResponse(error=backup_service_pb2.Error(kv_error=locked))
-            changed = {
-                split_version(key)[0]
-                for key, record in self._store.data.scan("write", b"z" + start, b"z" + end)
-                if request.start_version < split_version(key)[1] <= request.end_version
-                and parse_write(record).kind in "PD"
-            }
+            newest: dict[bytes, str] = {}
+            for key, record in self._store.data.scan("write", b"z" + start, b"z" + end):
+                raw_key, commit_ts = split_version(key)
+                is_new = request.start_version < commit_ts <= request.end_version
+                if is_new and (kind := parse_write(record).kind) in "PD":
+                    newest.setdefault(raw_key, kind)
+            # A delete counts as an empty value, and a put that a GC fence hides does not count.
+            changed = [e for e, kind in newest.items() if kind == "D" or e in values]
+            crc, kvs, size = checksum((key, values.get(key, b"")) for key in changed)
+            totals = backup_pb2.File(crc64xor=crc, total_kvs=kvs, total_bytes=size)
             return BackupResponse(
                 start_key=decode_key(start)[0],
                 end_key=decode_key(end)[0],
-                files=[backup_pb2.File(total_kvs=len(changed))] if changed else [],
+                files=[totals] if changed else [],
             )
 
         def refuse(error: errorpb_pb2.Error) -> BackupResponse:

@@ -83,6 +83,11 @@ class StoreData:
         for family in self._families.values():
             family.flush()
 
+    def compact(self) -> None:
+        """Flush the memtables, and compact all SST files into the last level."""
+        for family in self._families.values():
+            family.compact_range(None, None)
+
     def close(self) -> None:
         """Close the store; its directory stays."""
         self._handles.clear()
