@@ -104,6 +104,8 @@ class Applier:
         passes: Sequence[ApplyLimit],
         find_sst: FindSst,
         locate: Callable[[Replica, RaftLog], LogPosition] = find_log_position,
+        *,
+        is_trial: bool = False,
     ) -> None:
         """Prepare to apply the Raft log `log` to the KV store `kv`.
 
@@ -112,13 +114,14 @@ class Applier:
           function returns the Raft index at which to stop for a given replica.
         - `find_sst`: a function that finds the file named by an IngestSst command.
         - `locate`: a function that returns a replica's Raft indexes.
+        - `is_trial`: whether `kv` discards puts and deletes of data.
 
         Use one round for committed entries and a later round for uncommitted ones, because a
         committed Region merge can invalidate uncommitted entries.
         """
         self._log, self._replicas, self._locate = log, replicas, locate
         self._apply_limit, *self._later_passes = passes
-        self._writer = Writer(kv, find_sst)
+        self._writer = Writer(kv, find_sst, is_trial=is_trial)
         self._progress: dict[int, ApplyProgress] = {}
         self._in_progress: set[int] = set()
 

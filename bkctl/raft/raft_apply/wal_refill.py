@@ -79,7 +79,7 @@ class Refill:
         lost write.
         """
         before = self._with_unchanged_regions(before)
-        trial = self._repeat(_RewoundKv(before))
+        trial = self._repeat(_RewoundKv(before), is_trial=True)
         passed = {region_id for region_id, each in trial.items() if self._is_restored(each)}
         spans = KeySet.of(_span(trial[region_id].replica) for region_id in passed)
         result = self._repeat(_RewoundKv(before, self._kv, spans))
@@ -131,9 +131,11 @@ class Refill:
         except (CorruptionError, UnsupportedLogError):
             return False  # the Region is then reported as uncertain
 
-    def _repeat(self, kv: _RewoundKv) -> dict[int, ApplyProgress]:
+    def _repeat(self, kv: _RewoundKv, *, is_trial: bool = False) -> dict[int, ApplyProgress]:
         replicas = Replicas(kv, self._store_id)
-        applier = Applier(kv, self._log, replicas, (self._limit,), self._find_sst)
+        applier = Applier(
+            kv, self._log, replicas, (self._limit,), self._find_sst, is_trial=is_trial
+        )
         return {each.replica.region.id: each for each in applier.apply_all()}
 
     def _limit(self, replica: Replica, where: LogPosition) -> int:

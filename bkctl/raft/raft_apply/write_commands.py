@@ -10,7 +10,8 @@ components/raftstore/src/store/fsm/apply.rs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
+from operator import attrgetter
 from pathlib import Path
 
 from bkctl.codec.proto import import_sstpb_pb2, metapb_pb2, raft_cmdpb_pb2
@@ -22,6 +23,7 @@ from bkctl.store.datadir.damage import DATA_END, DATA_START
 DEFAULT, WRITE = "default", "write"
 _FAMILIES = frozenset({DEFAULT, "lock", WRITE, "raft"})
 _PUT, _DELETE = raft_cmdpb_pb2.Put, raft_cmdpb_pb2.Delete
+_SIMPLE, _KIND = frozenset({_PUT, _DELETE}), attrgetter("cmd_type")
 _READS = (raft_cmdpb_pb2.Get, raft_cmdpb_pb2.Snap)
 _INVALID = (raft_cmdpb_pb2.Invalid, raft_cmdpb_pb2.Prewrite, raft_cmdpb_pb2.ReadIndex)
 
@@ -32,20 +34,23 @@ FindSst = Callable[[str], Path | None]
 class Writer:
     """An executor of Raft write commands on a KV store."""
 
-    def __init__(self, kv: KvStore, find_sst: FindSst) -> None:
+    def __init__(self, kv: KvStore, find_sst: FindSst, *, is_trial: bool = False) -> None:
         """Prepare to apply Raft write commands to the KV store `kv`.
 
-        `find_sst` is a function that finds the file named by an IngestSst command.
+        `find_sst` is a function that finds the file named by an IngestSst command. With
+        `is_trial`, commands of only puts and deletes are skipped, because they cannot stop a log.
         """
-        self._kv, self._find_sst = kv, find_sst
+        self._kv, self._find_sst, self._is_trial = kv, find_sst, is_trial
 
-    def execute(self, replica: Replica, requests: Iterable[raft_cmdpb_pb2.Request]) -> None:
+    def execute(self, replica: Replica, requests: Sequence[raft_cmdpb_pb2.Request]) -> None:
         """Apply the write requests of one Raft command to the KV store.
 
         Raise RejectedError if a request does not match the Region. Raise ContradictionError if an
         SST file to ingest is missing. Raise CorruptionError for a corrupt SST file or a missing
         column family, and UnsupportedLogError for a request of an unknown type.
         """
+        if self._is_trial and _SIMPLE.issuperset(map(_KIND, requests)):
+            return
         region = replica.region
         start, end = region.start_key, region.end_key
         gathered: list[tuple[str, bytes, bytes | None]] = []
