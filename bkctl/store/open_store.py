@@ -527,7 +527,7 @@ def _pinned(
             read_limit=options.read_limit,
             priority=options.priority,
             jobs=options.jobs,
-            cache=options.cache,
+            cache=options.cache if options.cache and options.cache.folder else None,
             on_prepared=replayer.prepared,
             on_captured=replayer.captured,
         )

@@ -346,6 +346,12 @@ class _AppendScan:
         self._keep_from = keep_from
         self.summary.narrow(keep_from)
 
+    def restart(self) -> None:
+        """Discard the results, so that the scan starts again from the first file."""
+        self.summary = AppendSummary(self._keep_from)
+        # By file number, in order: the file's slot, its signature, and the offset that was reached.
+        self._read: dict[int, tuple[int, int, int]] = {}
+
     def kept(self) -> _KeptScan:
         """Return the results, for `take_over`."""
         return _KeptScan(dict(self._keep_from), self._read, self.summary.packed())
@@ -355,12 +361,6 @@ class _AppendScan:
         self._keep_from, self._read = kept.keep_from, kept.read
         self.summary = AppendSummary(kept.keep_from)
         self.summary.add_packed(kept.items)
-
-    def restart(self) -> None:
-        """Discard the results, so that the scan starts again from the first file."""
-        self.summary = AppendSummary(self._keep_from)
-        # By file number, in order: the file's slot, its signature, and the offset that was reached.
-        self._read: dict[int, tuple[int, int, int]] = {}
 
     def unread(self, files: Sequence[LogFile]) -> list[LogFile]:
         """Return the Raft Engine `files` that have not been scanned to their end.
