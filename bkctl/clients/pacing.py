@@ -242,10 +242,13 @@ class StorePace:
                 yield work
             finally:
                 # The other threads have held the GIL at most for as long as they have run.
-                own = min(_MOST_OWN_SECONDS, time.process_time() - used)
-                self._last[slot] = sent_at, max(0.0, time.monotonic() - sent_at - own), work
-                if work.seconds is not None:
+                took, own = time.monotonic() - sent_at, time.process_time() - used
+                if work.seconds is None:
+                    took -= min(took, own, _MOST_OWN_SECONDS)
+                else:  # TiKV does not report the wait for its gRPC threads.
+                    work.queued_seconds = max(work.queued_seconds, took - own - work.seconds)
                     self._has_waited = work.has_waited
+                self._last[slot] = sent_at, took, work
         finally:
             with self._news:
                 self._taken.remove(slot)
@@ -266,7 +269,7 @@ class StorePace:
         if work.has_waited:
             budget = min(budget, self._pacing.core_share * _FEWEST_CORES)
         slots = max(self.slots, len(self._taken))  # Some may remain from an idle time.
-        seconds = took if work.seconds is None else work.seconds + work.queued_seconds
+        seconds = took if work.seconds is None else min(took, work.seconds + work.queued_seconds)
         for_cores = seconds * slots / budget if budget else 0.0
         return max(took, for_cores, slots * work.size / limit if limit else 0.0)
 

@@ -83,6 +83,8 @@ def rest_after(pace, clock, took, cpu, seconds=None):
     [
         (1, 1, 0.1, 0),
         (1, 1, 0.5, 1),
+        (1, 1, 60, 3),
+        (1, 0, 0.1, 3),
         (0.02, 0.02, None, 0),
         (0.02, 0, None, 0.06),
         (1, 1, None, 2.92),
