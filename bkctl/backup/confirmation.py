@@ -32,7 +32,7 @@ from bkctl.source.results import LOCKED
 from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:
-    from bkctl.clients.pacing import Pauses
+    from bkctl.clients.pacing import StoreLoads
     from bkctl.clients.pd import PdClient
     from bkctl.confirm.changes import ChangeTotals
     from bkctl.confirm.cluster import ClusterAccess
@@ -63,7 +63,7 @@ class Confirmer:
         self._was_importing = False
         self._early: EarlyAnswers = {}
         self._totals: ChangeTotals | None = None
-        self._pauses: Pauses = {}
+        self._loads: StoreLoads = {}
         self._scan_seconds: float | None = None
         if request.confirms:
             from bkctl.clients.etcd import is_importing
@@ -215,7 +215,7 @@ class Confirmer:
             connect=self._connect,
             check_gc=partial(self._check_gc, end_ts),
             is_cancelled=self._is_cancelled,
-            pauses=self._pauses,
+            loads=self._loads,
         )
 
     def _connect(self) -> PdClient:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 
 from bkctl.clients.locks import LockResolver
-from bkctl.clients.pacing import Applications, Pacing, Pauses, StorePace, Work
+from bkctl.clients.pacing import Applications, Pacing, StoreLoads, StorePace, Work
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import Services, StoreClient
 from bkctl.codec.proto.coprocessor_pb2 import ChecksumResponse, Request, Response
@@ -89,13 +89,13 @@ class Checksums:
         *,
         resolves_locks: bool = True,
         check: Callable[[], None] = lambda: None,
-        pauses: Pauses | None = None,
+        loads: StoreLoads | None = None,
     ) -> None:
         self._client, self._ts, self._pacing = stores, ts, pacing
         self._resolves_locks, self._check = resolves_locks, check
         self._stores: dict[int, _Store] = {}
         self._wasted_seconds, self._problem = 0.0, ""
-        self._applications, self._asks_pd_at = Applications(pauses), 0.0
+        self._applications, self._asks_pd_at = Applications(loads), 0.0
 
     def store_of(self, keys: KeySet) -> int:
         """Return the store that leads the first of `keys`, or 0 if that is unknown."""

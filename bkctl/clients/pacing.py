@@ -92,6 +92,7 @@ class _Counts(Struct, frozen=True):
 class _Load(Struct):
     """What is known about a store. `is_asked` while a request for metrics may be in its queue."""
 
+    lock: threading.Lock = field(default_factory=threading.Lock)
     was_tried: threading.Event = field(default_factory=threading.Event)
     is_asked: bool = False
     asked_at: float = -math.inf
@@ -118,7 +119,7 @@ class _Load(Struct):
         self.counts, self.read_at = counts, now
 
 
-Pauses = dict[int, _Load]
+StoreLoads = dict[int, _Load]
 """What a command has learned about the stores, by store ID."""
 
 
@@ -131,10 +132,9 @@ class Applications:
     A caller waits only for the first metrics of its own store, so a hung store delays no other.
     """
 
-    def __init__(self, loads: Pauses | None = None) -> None:
+    def __init__(self, loads: StoreLoads | None = None) -> None:
         self._loads = {} if loads is None else loads
         self._services: dict[int, Services] = {}
-        self._lock = threading.Lock()
 
     def cores_of(self, store_id: int, services: Services) -> float:
         """Return the number of cores that a store may use; assume few until it tells."""
@@ -172,7 +172,7 @@ class Applications:
         is_settled = load.counts is None or now < self._quiet_at()
         watch_seconds = max(_WATCH_SECONDS, len(self._services) / _MOST_READS_PER_SECOND)
         pause = max(watch_seconds, _QUIET_SECONDS * is_settled)
-        with self._lock:
+        with load.lock:
             if load.is_asked or now < load.read_at + pause:
                 return
             load.asked_at, load.is_asked = now, True

@@ -10,7 +10,7 @@ from msgspec import Struct
 from bkctl.clients.changed_ranges import PacedFinder
 from bkctl.clients.checksum import ASKABLE_KEYS, SCANNABLE_IN_V2, Checksums
 from bkctl.clients.locks import LockResolver
-from bkctl.clients.pacing import Pacing, Pauses
+from bkctl.clients.pacing import Pacing, StoreLoads
 from bkctl.clients.pd import PdClient
 from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import API_V2, StoreClient
@@ -47,7 +47,7 @@ class ClusterAccess(Struct, frozen=True, kw_only=True):
     connect: Callable[[], PdClient]
     check_gc: Callable[[], None]
     is_cancelled: Callable[[], bool]
-    pauses: Pauses | None = None
+    loads: StoreLoads | None = None
 
 
 class ClusterSnapshot:
@@ -76,7 +76,7 @@ class ClusterSnapshot:
             pacing,
             resolves_locks=access.resolves_locks,
             check=check,
-            pauses=access.pauses,
+            loads=access.loads,
         )
         self.threads = min(_MOST_THREADS, MOST_RUNNING * len(pd.stores()) or 1)
         if self.has_gc_passed():
