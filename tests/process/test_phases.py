@@ -8,6 +8,22 @@ from bkctl.process import phases
 from bkctl.process.priority import are_workers_starved
 
 
+def test_a_long_read_shows_the_time_left():
+    said, now = [], [0.0]
+    with phases.reporting(said.append, 20, lambda: now[0]), phases.phase("opening the stores"):
+        with phases.measuring("the WAL of db", 1000) as advance:
+            for now[0], size in (10, 0), (20, 0), (40, 100), (60, 650):
+                advance(size)
+        now[0] = 80
+        phases.waiting()
+    assert [each for each in said if each.startswith("opening")] == [
+        "opening the stores; reading the WAL of db",
+        "opening the stores; reading the WAL of db, 10% done, about 6m left",
+        "opening the stores; reading the WAL of db, 75% done, about 20s left",
+        "opening the stores",
+    ]
+
+
 def test_the_phase_is_repeated_and_the_advice_is_not():
     said, now = [], [0]
     with phases.reporting(said.append, 20, lambda: now[0]), phases.phase("opening the stores"):

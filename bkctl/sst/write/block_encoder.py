@@ -13,7 +13,7 @@ import numpy as np
 from msgspec import Struct
 
 from bkctl.codec.sorted_strings import common_with_previous
-from bkctl.codec.strings import I64, U8, ByteStrings, as_scalars, every, put
+from bkctl.codec.strings import I64, U8, U64, ByteStrings, as_scalars, every, put
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import TRAILER_SIZE
 
@@ -41,6 +41,7 @@ def encode_blocks(
     block_size: int,
     breaks: I64 | None = None,
     spare: int = 0,
+    trailers: U64 | None = None,
 ) -> EncodedBlocks:
     """Encode one or more records into uncompressed SST data blocks of about `block_size` bytes.
 
@@ -48,6 +49,7 @@ def encode_blocks(
     - `values`: the records' values, in consecutive batches that are copied directly into place.
     - `breaks`: the ascending record indexes at which a new block must start.
     - `spare`: the number of bytes per block to reserve before the first block.
+    - `trailers`: each record's sequence number and type, instead of `PLAIN_TRAILER`.
     """
     count = len(keys)
     value_lengths = np.concatenate([piece.lengths for piece in values])
@@ -73,8 +75,8 @@ def encode_blocks(
     at = _put_headers(data, starts, *numbers)
     _put_tails(data, at, ByteStrings(keys.data, keys.starts + shared, tails), value_lengths)
     at += tails
-    trailer = np.frombuffer(PLAIN_TRAILER, f"V{TRAILER_SIZE}")
-    every(data, TRAILER_SIZE)[at] = trailer[0]
+    encoded = PLAIN_TRAILER if trailers is None else trailers.astype("<u8").tobytes()
+    every(data, TRAILER_SIZE)[at] = np.frombuffer(encoded, f"V{TRAILER_SIZE}")
     at += TRAILER_SIZE
     for piece in values:
         put(data, at[: len(piece)], piece)

@@ -20,7 +20,7 @@ import numpy as np
 
 from bkctl.codec.crc32c import masked_crc32c
 from bkctl.codec.stored_blocks import DECOMPRESSED, StoredBlock
-from bkctl.codec.strings import I64, ByteStrings
+from bkctl.codec.strings import I64, U64, ByteStrings
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.sst.format.blocks import MAX_BLOCK_ENTRIES, MAX_SHARED_BYTES, TRAILER_SIZE
@@ -51,6 +51,7 @@ _FEW_PIECES = 16
 _put_u32 = struct.Struct("<I").pack_into
 _NAMES = {NONE: "NoCompression", SNAPPY: "Snappy", LZ4: "LZ4", LZ4HC: "LZ4HC", ZSTD: "ZSTD"}
 _UNKNOWN_FAMILY = (1 << 31) - 1
+_TYPE_MASK = np.uint64(0xFF)
 
 _Placed = tuple[int, bytes, StoredBlock]
 """A block: the index of its last record among the pending ones, that key, and the block's bytes."""
@@ -60,12 +61,18 @@ Piece = bytes | memoryview
 class TableBuilder:
     """Accepts records in key order and returns the bytes of an SST file in chunks."""
 
-    def __init__(self, codec: str, level: int | None, reused_codec: str) -> None:
+    def __init__(
+        self, codec: str, level: int | None, reused_codec: str, trailers: U64 | None = None
+    ) -> None:
         """Start building an SST file whose blocks are compressed with `codec` at `level`.
 
         A `level` of None selects the fastest level. Input blocks that are already compressed with
         `reused_codec` (RocksDB's name for the codec) are copied unchanged.
+
+        With `trailers`, the file is like one that RocksDB has flushed, and cannot be ingested. They
+        are the sequence number and type of each record that will be added. No block may be reused.
         """
+        self._trailers, self._encoded = trailers, 0
         self._written: list[Piece] = []
         self._type, self._compress = compressor(codec, level)
         self._reused_codec = reused_codec
@@ -189,7 +196,9 @@ class TableBuilder:
             pieces, breaks = _taken(pieces, index), np.flatnonzero(np.diff(index) > 1) + 1
         keys = ByteStrings.joined([piece.keys for piece in pieces])
         values = [piece.values for piece in pieces]
-        blocks = encode_blocks(keys, values, BLOCK_SIZE, breaks, spare=BLOCK_TRAILER_SIZE)
+        first, self._encoded = self._encoded, self._encoded + len(keys)
+        trailers = None if self._trailers is None else self._trailers[first : self._encoded]
+        blocks = encode_blocks(keys, values, BLOCK_SIZE, breaks, BLOCK_TRAILER_SIZE, trailers)
         last_rows = index[blocks.last_rows].tolist()
         last_keys = keys.take(blocks.last_rows).tolist()
         # Compress in place: the spare bytes keep the output from overtaking the input.
@@ -259,8 +268,11 @@ class TableBuilder:
             b"rocksdb.raw.key.size": self._key_bytes,
             b"rocksdb.raw.value.size": self._value_bytes,
         }
+        if self._trailers is not None:
+            numbers[b"rocksdb.deleted.keys"] = int((self._trailers & _TYPE_MASK == 0).sum())
         values = {
             **_FIXED_PROPERTIES,
+            **(_INGESTION_PROPERTIES if self._trailers is None else {}),
             b"rocksdb.compression": _NAMES[self._type].encode(),
             **{name: _uvarint(number) for name, number in numbers.items()},
             **{name.encode(): value for name, value in noted.items()},
@@ -288,6 +300,8 @@ _FIXED_PROPERTIES = {
     b"rocksdb.num.range-deletions": encode_uvarint(0),
     b"rocksdb.prefix.extractor.name": b"nullptr",
     b"rocksdb.property.collectors": b"[]",
+}
+_INGESTION_PROPERTIES = {
     EXTERNAL_VERSION.encode(): struct.pack("<I", _EXTERNAL_FILE_VERSION),
     GLOBAL_SEQNO.encode(): struct.pack("<Q", 0),
 }

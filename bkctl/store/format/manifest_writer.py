@@ -18,6 +18,7 @@ _FAMILY_ID = encode_uvarint(200)
 _DELETED_FILE = encode_uvarint(6)
 _LAST_SEQUENCE = encode_uvarint(4)
 _NEW_FILE = encode_uvarint(100)
+_NEW_FILE_WITH_FIELDS, _EPOCH_FIELD, _END_OF_FIELDS = map(encode_uvarint, (103, 13, 1))
 _COMPARATOR = encode_uvarint(1)
 _LOG_NUMBER = encode_uvarint(2)
 _NEXT_FILE = encode_uvarint(3)
@@ -28,6 +29,8 @@ _BYTEWISE = b"leveldb.BytewiseComparator"
 # The internal key trailers (sequence number and type) that sort first and last for a user key.
 _FIRST_TRAILER, _LAST_TRAILER = b"\x01" + b"\xff" * 7, bytes(8)
 _FILES_PER_EDIT = 1024
+# RocksDB counts a column family's flushes and ingestions as epochs, and never gets this far.
+_LATE_EPOCH = 1 << 60
 
 
 def without_history(versions: VersionSet) -> Iterator[bytes]:
@@ -90,11 +93,32 @@ def with_old_files(
     `blocks`, `path` and `state` are the original's content, path and parsed state. The next file
     number and the last sequence number are raised to cover the added files.
     """
+    return _with_additions(blocks, path, map(_addition, files), files, state)
+
+
+def with_newest_files(
+    blocks: Iterable[bytes], path: Path, files: Sequence[LiveFile], state: ManifestState
+) -> Iterator[bytes]:
+    """Do as `with_old_files` does, but put the level 0 `files` above all others, as a flush does.
+
+    Of two such files, the one with the higher number is the newer one.
+    """
+    additions = (_addition(file, _LATE_EPOCH + file.number) for file in files)
+    return _with_additions(blocks, path, additions, files, state)
+
+
+def _with_additions(
+    blocks: Iterable[bytes],
+    path: Path,
+    additions: Iterable[bytes],
+    files: Sequence[LiveFile],
+    state: ManifestState,
+) -> Iterator[bytes]:
     next_file = max(state.next_file, *(file.number + 1 for file in files))
     last_sequence = max(state.last_sequence, *(file.largest_sequence for file in files))
     ends = _NEXT_FILE + encode_uvarint(next_file) + _LAST_SEQUENCE + encode_uvarint(last_sequence)
     records = read_records(blocks, path, torn_tail_ok=True)
-    return write_records(chain(records, map(_addition, files), [ends]))
+    return write_records(chain(records, additions, [ends]))
 
 
 def with_files(
@@ -164,9 +188,13 @@ def _text(text: bytes) -> bytes:
     return encode_uvarint(len(text)) + text
 
 
-def _addition(file: LiveFile) -> bytes:
+def _addition(file: LiveFile, epoch: int = 0) -> bytes:
     bounds = file.smallest_key + _FIRST_TRAILER, file.largest_key + _LAST_TRAILER
-    return _FAMILY_ID + encode_uvarint(file.family_id) + _entry(file, file.size, *bounds)
+    entry = _entry(file, file.size, *bounds)
+    if epoch:
+        fields = _EPOCH_FIELD + _text(encode_uvarint(epoch)) + _END_OF_FIELDS
+        entry = _NEW_FILE_WITH_FIELDS + entry.removeprefix(_NEW_FILE) + fields
+    return _FAMILY_ID + encode_uvarint(file.family_id) + entry
 
 
 def _entry(file: LiveFile, size: int, smallest: bytes, largest: bytes) -> bytes:

@@ -20,7 +20,12 @@ from bkctl.store.format.record_chunks import (
     leading,
     ordinary_records,
 )
-from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE, MAX_SEQUENCE, located_batches
+from bkctl.store.format.wal_reader import (
+    BATCH_HEADER_SIZE,
+    MAX_SEQUENCE,
+    WalProgress,
+    located_batches,
+)
 
 CHUNK_SIZE = 480 * BLOCK_SIZE
 """Large enough that many batches share the steps of `wal_writes`, but reused by the allocator."""
@@ -65,6 +70,23 @@ def read_chunks(file: SstSource, number: int) -> Iterator[WalChunk]:
         if count < len(starts):
             break
     yield from _remaining_batches(file, number, offset)
+
+
+def summarized_chunks(file: SstSource, number: int, progress: WalProgress) -> Iterator[WalChunk]:
+    """Yield the chunks of a WAL file that have batches, up to any corruption.
+
+    The file's sequence numbers and any corruption are recorded in `progress`.
+    """
+    try:
+        for chunk in read_chunks(file, number):
+            progress.reach(chunk.file_end)
+            if len(chunk.starts):
+                sequences = chunk.sequences
+                ends = sequences + chunk.counts
+                progress.note(int(sequences[0]), int(ends[-1]), int(ends.max()) - 1)
+                yield chunk
+    except BrokenLogError as e:
+        progress.stop(e, file, number)
 
 
 def _remaining_batches(file: SstSource, number: int, offset: int) -> Iterator[WalChunk]:

@@ -25,10 +25,10 @@ from itertools import chain, pairwise
 import numpy as np
 
 from bkctl.codec.varint import encode_uvarint
-from bkctl.store.format.record_chunks import Offsets, at_every_offset, slices
+from bkctl.store.format.record_chunks import Offsets, slices
 from bkctl.store.format.wal_chunks import WalChunk
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE
-from bkctl.store.format.wal_writes import write_families, write_offsets
+from bkctl.store.format.wal_writes import words_at, write_families, write_offsets
 
 _HEADER = struct.Struct("<QI")
 _BLOB_INDEXES = (16, 17)
@@ -65,7 +65,7 @@ def unflushed_batches(
     ends = np.empty_like(starts)
     ends[:-1] = starts[1:]
     ends[firsts[1:][counts > 0] - 1] = chunk.ends[counts > 0]
-    heads = at_every_offset(data, "<u2")[starts]
+    heads = words_at(np.frombuffer(data, np.uint8), starts)
     is_kept = (~np.isin(np.arange(0x80), list(flushed))).take(write_families(heads))
     tags = heads & 0xFF
     is_blob = is_kept & ((tags == _BLOB_INDEXES[0]) | (tags == _BLOB_INDEXES[1]))

@@ -18,15 +18,17 @@ import functools
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import gather
+from bkctl.codec.strings import U8, ByteStrings, gather
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.store.format.record_chunks import PADDING, Offsets, at_every_offset
+from bkctl.store.format.record_chunks import Offsets
 from bkctl.store.format.wal_chunks import WalChunk
 from bkctl.store.format.wal_reader import BATCH_HEADER_SIZE
 
 _WITH_FAMILY, _WITHOUT_FAMILY = (4, 5, 6, 8, 14, 16), (0, 1, 2, 7, 15, 17)
 _TWO_STRINGS = (1, 2, 5, 6, 14, 15, 16, 17)
+# The most bytes in the length of a key or value.
+_LENGTH_SIZE = 4
 # A distance that leads beyond any chunk.
 _INVALID = 1 << 40
 # With fewer lanes than this, a step in Python is faster than one in NumPy.
@@ -72,6 +74,41 @@ def _tables() -> _Tables:
 def write_families(heads: Offsets) -> Offsets:
     """Return the column family ID of each write, given its first two bytes as a number."""
     return _tables().family.take(heads)
+
+
+def write_strings(data: bytes, starts: Offsets) -> tuple[ByteStrings, ByteStrings]:
+    """Return the keys and the values of the writes at `starts`, which `write_offsets` has found.
+
+    The value of a deletion is empty.
+    """
+    tables, content = _tables(), np.frombuffer(data, np.uint8)
+    heads = words_at(content, starts)
+    keys = _strings(content, starts + tables.head_size.take(heads))
+    values = _strings(content, keys.starts + keys.lengths, tables.has_value.take(heads))
+    return keys, values
+
+
+def _strings(content: U8, positions: Offsets, exists: Offsets | int = 1) -> ByteStrings:
+    """Return the length-prefixed strings at `positions`; one is empty where `exists` is 0."""
+    sizes = _string_sizes(content, positions) * exists
+    starts, is_longer = positions + exists, np.broadcast_to(exists, len(positions)) > 0
+    for offset in range(_LENGTH_SIZE - 1):
+        is_longer &= content[offset:].take(positions) >= 0x80
+        if not is_longer.any():
+            break
+        starts += is_longer
+    return ByteStrings(content, starts, positions + sizes - starts)
+
+
+def words_at(content: U8, positions: Offsets) -> Offsets:
+    """Return the two bytes at each of `positions` as a little-endian number, or 0 beyond the end.
+
+    This is twice as fast as indexing an unaligned array. `content` must end with `PADDING`.
+    """
+    words = content[1:].take(positions, mode="clip").astype(np.int64)
+    words <<= 8
+    words |= content.take(positions, mode="clip")
+    return words
 
 
 def write_offsets(chunk: WalChunk) -> Offsets | None:
@@ -123,8 +160,7 @@ def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
 
     Return None unless each range consists exactly of writes that this fast path supports.
     """
-    tables = _tables()
-    words, beyond = at_every_offset(data, "<u2"), len(data) - len(PADDING) + 1
+    tables, content = _tables(), np.frombuffer(data, np.uint8)
     found, pos = [], starts
     while True:
         going = (pos < ends).nonzero()[0]
@@ -135,10 +171,10 @@ def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
         if len(pos) <= _FEW_LANES:
             break
         found.append(pos)
-        heads = words[pos].astype(np.int64)
-        pos = np.minimum(pos + tables.head_size.take(heads), beyond)
-        pos = np.minimum(pos + _string_sizes(data, words, pos), beyond)
-        pos += _string_sizes(data, words, pos) * tables.has_value.take(heads)
+        heads = words_at(content, pos)
+        pos = pos + tables.head_size.take(heads)
+        pos += _string_sizes(content, pos)
+        pos += _string_sizes(content, pos) * tables.has_value.take(heads)
     rest: list[int] = []
     for start, end in zip(pos.tolist(), ends.tolist(), strict=True):
         if not _walk(data, start, end, rest):
@@ -150,15 +186,15 @@ def _walk_lanes(data: bytes, starts: Offsets, ends: Offsets) -> Offsets | None:
     return offsets.astype(np.int64)
 
 
-def _string_sizes(data: bytes, words: Offsets, positions: Offsets) -> Offsets:
+def _string_sizes(content: U8, positions: Offsets) -> Offsets:
     """Return the size of each length-prefixed key or value at `positions`, including the prefix.
 
-    `words[i]` is the two bytes at `data[i]` as a number. The size is _INVALID from 256 MiB on.
+    The size is _INVALID from 256 MiB on.
     """
-    sizes = _tables().string_size.take(words[positions])
+    sizes = _tables().string_size.take(words_at(content, positions))
     if np.count_nonzero(sizes) < len(sizes):
         long = np.flatnonzero(sizes == 0)
-        word = at_every_offset(data, "<u4")[positions[long]].astype(np.int64)
+        word = words_at(content, positions[long]) | words_at(content, positions[long] + 2) << 16
         low = word & 0x7F | word >> 1 & 0x7F << 7 | word >> 2 & 0x7F << 14
         four_bytes = np.where(word >> 31, _INVALID, 4 + (low | word >> 3 & 0x7F << 21))
         sizes[long] = np.where(word >> 23 & 1, four_bytes, 3 + low)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.wal_copies import WalGap
 
 
@@ -31,10 +32,12 @@ class KeptWal(Struct, frozen=True):
     - `logged`: the WAL's last sequence number.
     - `gap`: the WAL's damage, if it has any.
     - `files`: the kept files by name, each with its initialization vector if it is encrypted.
-    - `replay`: None if the files are still the copies of the WAL.
+    - `replay`: None if the files are still the copies of the WAL, or `tables`.
+    - `tables`: the SST files that were made from the WAL without RocksDB (`wal_tables`).
     """
 
     logged: int
     gap: WalGap | None
     files: dict[str, bytes]
     replay: Replay | None = None
+    tables: tuple[LiveFile, ...] = ()

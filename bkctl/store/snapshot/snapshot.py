@@ -8,6 +8,7 @@ Nothing is created, changed, locked or renamed in the store. The snapshot is a p
         MANIFEST-000005 the store's files at one moment, without their history
         CURRENT
         000021.log      the unflushed writes of a WAL file (`wal_copies`)
+        0.replayed      instead, an SST file with such writes, until it is added (`wal_tables`)
         titandb/        links to Titan's blob files, if any
       narrow/           the same without some SST files, created on request
       READ_POLICY       the restrictions on reading the store, if any (`read_policy`)
@@ -52,6 +53,7 @@ from bkctl.store.datadir.snapshot_files import open_plain, own_manifest
 from bkctl.store.format.ingest_history import FILE_NAME, IngestHistory
 from bkctl.store.format.manifest import LiveFile, outline, read_manifest
 from bkctl.store.format.manifest_writer import (
+    with_newest_files,
     with_old_files,
     with_sizes,
     without_files,
@@ -65,6 +67,7 @@ from bkctl.store.snapshot.kept_wal import KeptWal, Replay
 from bkctl.store.snapshot.open_file import OpenFile
 from bkctl.store.snapshot.space_guard import SpaceGuard
 from bkctl.store.snapshot.wal_copies import WalCopies, WalGap, WalReusedError
+from bkctl.store.snapshot.wal_tables import table_path
 from bkctl.store.titan.manifest import FOLDER, BlobFileMeta
 
 if TYPE_CHECKING:
@@ -82,7 +85,7 @@ class StoreSnapshot:
     Use it as a context manager.
 
     - `db_dir`: the snapshot's RocksDB directory, to be opened read-only.
-    - `has_wal`: whether WAL files were copied. They must then be replayed, inside the context
+    - `has_wal`: whether the WAL has writes. They must then be replayed, inside the context
       manager `replaying`, before worker processes start.
     - `state`: the parsed MANIFEST, which lists the live files.
     - `manifest`: the path of the store's own MANIFEST, for messages.
@@ -151,6 +154,7 @@ class StoreSnapshot:
         self._logged = self._uncharged = 0
         self.cache = None if self.is_live else cache
         self._kept: tuple[CacheEntry, KeptWal] | None = None
+        self._tables: tuple[LiveFile, ...] = ()
         self._base = b""
         self._copy_late: Callable[[], object] | None = None
         self._open_logs = contextlib.ExitStack()
@@ -182,7 +186,7 @@ class StoreSnapshot:
             self.edits, self.lineage = self.state.edits, self._lineage()
             self.ingest_history = IngestHistory.of(self.state, self.lineage)
             self.add_file(FILE_NAME, [msgpack.encode(self.ingest_history)])
-            self.has_wal = any(matching_files(self.db_dir, "*.log"))
+            self.has_wal = self._has_unreplayed()
         except BaseException:
             self.close()
             raise
@@ -279,8 +283,25 @@ class StoreSnapshot:
 
         On exit, `state` is reloaded to include the new SST files.
         """
+        self._add_tables()
         yield self.db_dir
         self._read_state()
+
+    def _has_unreplayed(self) -> bool:
+        return bool(self._tables or matching_files(self.db_dir, "*.log"))
+
+    def _add_tables(self) -> None:
+        """Add the SST files that were made from the WAL to the MANIFEST, but not yet to `state`."""
+        tables, self._tables = self._tables, ()
+        if not tables:
+            return
+        # RocksDB would take the same numbers for the files of its own replay.
+        files = [replace(each, number=self.state.next_file + each.number) for each in tables]
+        with temp_file_errors(self.db_dir):
+            for table, file in zip(tables, files, strict=True):
+                table_path(self.db_dir, table).rename(self.db_dir / file.name)
+        with self._own_manifest() as (path, blocks):
+            self.replace_file(path.name, list(with_newest_files(blocks, path, files, self.state)))
 
     def resume(self, variant: str) -> bytes | None:
         """Take over an earlier snapshot's replay of the WAL, and return its note; or return None.
@@ -305,7 +326,7 @@ class StoreSnapshot:
             elif copy_late is not None:
                 copy_late()
                 self._publish_keys()
-        self.has_wal = any(matching_files(self.db_dir, "*.log"))
+        self.has_wal = self._has_unreplayed()
         self._kept = None if replay else (entry, replace(kept, replay=None))
         self._base = base
         return None if replay is None else replay.note
@@ -331,12 +352,15 @@ class StoreSnapshot:
         """Save `kept` with the snapshot's own files `ssts` and its unreplayed WAL copies."""
         with temp_file_errors(self.db_dir):
             logs = [e.name for e in matching_files(self.db_dir, "*.log") if e.stat().st_size]
+        logs += (table_path(self.db_dir, each).name for each in self._tables)
         files = {e: self._keys[e].iv if e in self._keys else b"" for e in (*ssts, *logs)}
-        entry.save(replace(kept, files=files), (self.db_dir / name for name in files))
+        kept = replace(kept, files=files, tables=self._tables)
+        entry.save(kept, (self.db_dir / name for name in files))
 
     def _take_files(self, entry: CacheEntry, kept: KeptWal) -> None:
         """Add the files that an earlier snapshot has kept."""
         entry.link_into(self.db_dir, kept.files)
+        self._tables = kept.tables
 
     def _load_added_keys(self) -> None:
         """Load the keys of files that another process added; a no-op for an unencrypted store."""
@@ -492,12 +516,15 @@ class StoreSnapshot:
             check=self._stop_if_released,
             is_cancelled=self._is_cancelled,
         )
-        self._add_wal(
-            capture,
-            partial(
-                copies.copy, capture.logs, files, capture.wal_dir, point_in_time=self._point_in_time
-            ),
-        )
+
+        def copy(damage: DamageLog | None) -> int:
+            logs, point_in_time = capture.logs, self._point_in_time
+            if damage is None and not point_in_time and (made := copies.convert(logs, files)):
+                self._tables, logged = made
+                return logged
+            return copies.copy(logs, files, capture.wal_dir, damage, point_in_time=point_in_time)
+
+        self._add_wal(capture, copy)
         if self._layout.recycles_wal and capture.has_unlogged_changes():
             raise WalReusedError
         with temp_file_errors(self.db_dir):

@@ -1,7 +1,8 @@
 """Copy the unflushed writes of a store's write-ahead log (WAL) into a snapshot, and validate them.
 
 Each file is read once. Its copy has only valid batches, without the writes that are already in SST
-files (`wal_filter`), and with Titan's blob indexes in the form that RocksDB accepts.
+files (`wal_filter`), and with Titan's blob indexes in the form that RocksDB accepts. A large WAL
+usually needs no copy (`wal_tables`).
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ from pathlib import Path
 
 from bkctl.codec.log import write_records
 from bkctl.errors import CorruptionError, TempSpaceError
+from bkctl.process import phases
 from bkctl.process.folders import temp_file_errors
 from bkctl.process.heap import reusing_large_blocks
 from bkctl.process.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout, newest_options
 from bkctl.store.datadir.read_policy import PolicyReader
-from bkctl.store.format.manifest import ManifestState
+from bkctl.store.format.manifest import LiveFile, ManifestState
 from bkctl.store.format.version_state import FAMILY
 from bkctl.store.format.wal_checks import check_logs, without_advice
 from bkctl.store.format.wal_files import OpenLog, is_in_place, matching_files
@@ -31,7 +33,8 @@ from bkctl.store.format.wal_reader import (
 )
 from bkctl.store.format.wal_salvage import GapStart, find_gap, valid_batches
 from bkctl.store.snapshot.open_file import OpenFile
-from bkctl.store.snapshot.wal_filtering import LogFilter, ParallelFilters
+from bkctl.store.snapshot.wal_filtering import LogFilter, ParallelFilters, SharedFile
+from bkctl.store.snapshot.wal_tables import Conversion, convert_logs, remove_tables
 from bkctl.store.titan.log_entries import with_marked_indexes
 
 # Filtering a smaller WAL saves less time than loading NumPy takes.
@@ -40,6 +43,8 @@ _FILTERED_FROM = 1 << 20
 _JOB_BYTES, _MAX_JOBS = 128 << 20, 4
 # Only a subprocess can have a low priority. A smaller WAL is filtered before one has started.
 _YIELDING_FROM = 32 << 20
+# A smaller WAL gains little from `wal_tables`. Several jobs filter a larger one faster.
+_CONVERTED_FROM, _SHARED_FROM = 32 << 20, 1 << 30
 # The copies exist until RocksDB has written them again as SST files.
 _SPACE_FACTOR = 2
 _SPACE_CHECK_BYTES = 8 << 20
@@ -92,6 +97,29 @@ class WalCopies:
         self._copied = self._checked = 0
         self._is_full = False
 
+    def convert(
+        self, logs: Sequence[OpenLog], files: Sequence[OpenFile]
+    ) -> tuple[tuple[LiveFile, ...], int] | None:
+        """Write the WAL's unflushed writes to SST files; return them and the last sequence number.
+
+        Return None if the WAL must be copied instead. Raise CorruptionError if it is damaged.
+        """
+        layout, state, size = self._layout, self._state, sum(log.size for log in logs)
+        if size < _CONVERTED_FROM or (size >= _SHARED_FROM and self._jobs > 1):
+            return None
+        if FAMILY not in state.families or layout.at_rest is not None or layout.recycles_wal:
+            return None
+        shared = {log.number: SharedFile.of(file) for log, file in zip(logs, files, strict=True)}
+        flushed = {log.number: tuple(self._flushed(log)) for log in logs}
+        families = state.family_logs
+        request = Conversion(shared, flushed, families, self._has_titan, self._db_dir, self._reads)
+        if made := convert_logs(request, layout.db_dir, self._check, self._is_cancelled):
+            ends = self._replayed_ends(logs, made.summaries, point_in_time=False)
+            if len(ends) == len(logs):
+                return tuple(made.files), _last_sequence(ends)
+        remove_tables(self._db_dir)
+        return None
+
     def copy(
         self,
         logs: Sequence[OpenLog],
@@ -124,13 +152,7 @@ class WalCopies:
                 found.append(progress.summary)
         self._check_fit()
         try:
-            taken = check_logs(
-                logs,
-                found,
-                self._state,
-                point_in_time=point_in_time and damage is None,
-                options=newest_options(self._layout.db_dir)[0],
-            )
+            ends = self._replayed_ends(logs, found, point_in_time=point_in_time and damage is None)
         except CorruptionError as e:
             if damage is None:
                 raise
@@ -138,8 +160,16 @@ class WalCopies:
             if not Path(cause.partition(": ")[0]).parent.name:  # only the file is named
                 cause = f"{self._layout.db_dir}: {cause}"
             return self._salvage(logs, files, cause, damage, str(e))
-        ends = {log.number: each.next for log, each in zip(logs, found, strict=True)}
-        return self._keep({number: ends[number] for number in taken})
+        return self._keep(ends)
+
+    def _replayed_ends(
+        self, logs: Sequence[OpenLog], found: Sequence[WalSummary], *, point_in_time: bool
+    ) -> dict[int, int | None]:
+        """Validate the WAL, and return the ends of the files to replay, as `_keep` takes them."""
+        options = newest_options(self._layout.db_dir)[0]
+        taken = check_logs(logs, found, self._state, point_in_time=point_in_time, options=options)
+        pairs = zip(logs, found, strict=True)
+        return {log.number: each.next for log, each in pairs if log.number in taken}
 
     def _without_wal(self, wal_dir: Path, damage: DamageLog | None) -> int:
         if damage is None:
@@ -200,7 +230,7 @@ class WalCopies:
             for path in matching_files(self._db_dir, "*.log"):
                 if not (has_writes and int(path.stem) in ends):
                     path.unlink()
-        return max(((end or 0) - 1 for end in ends.values()), default=0)
+        return _last_sequence(ends)
 
     def _flushed(self, log: OpenLog) -> dict[int, str]:
         """Return the name of each column family that no longer needs a WAL file, by ID."""
@@ -225,10 +255,14 @@ class WalCopies:
             else:
                 stack.enter_context(reusing_large_blocks())
                 readers = [each.batches for each in filters]
+            advance = stack.enter_context(
+                phases.measuring(f"the WAL of {self._layout.db_dir}", size)
+            )
             for log, file, read in zip(logs, files, readers, strict=True):
                 progress = WalProgress()
                 self._put(log, read(file, progress))
                 found.append(progress.summary)
+                advance(log.size)
         return found
 
     def _filter_of(self, log: OpenLog, *, salvages: bool) -> LogFilter:
@@ -282,3 +316,7 @@ class WalCopies:
         purpose = f"{self._layout.db_dir}: replaying the write-ahead log"
         folder = self._db_dir.parents[1]
         require_temp_space(folder, _SPACE_FACTOR * copied, purpose, largest_file=largest_file)
+
+
+def _last_sequence(ends: dict[int, int | None]) -> int:
+    return max(((end or 0) - 1 for end in ends.values()), default=0)

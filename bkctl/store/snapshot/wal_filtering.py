@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.codec.log import BrokenLogError
-from bkctl.errors import CancelledError
+from bkctl.errors import BkctlError, CancelledError
 from bkctl.process import priority
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.heap import keep_memory
@@ -50,34 +50,52 @@ class LogFilter(Struct, frozen=True):
         The file's sequence numbers and any corruption are recorded in `progress`.
         """
         # Imported late because they load NumPy.
-        from bkctl.store.format.wal_chunks import read_chunks
+        from bkctl.store.format.wal_chunks import summarized_chunks
         from bkctl.store.format.wal_filter import unflushed_batches
 
-        try:
-            for chunk in read_chunks(file, self.number):
-                if len(chunk.starts):
-                    sequences = chunk.sequences
-                    ends = sequences + chunk.counts
-                    progress.note(int(sequences[0]), int(ends[-1]), int(ends.max()) - 1)
-                progress.reach(chunk.file_end)
-                yield from unflushed_batches(
-                    chunk, self.flushed, self._marked, keeps_sequences=self.is_exact
-                )
-        except BrokenLogError as e:
-            progress.stop(e, file, self.number)
+        for chunk in summarized_chunks(file, self.number, progress):
+            yield from unflushed_batches(
+                chunk, self.flushed, self._marked, keeps_sequences=self.is_exact
+            )
 
     def _marked(self, batch: bytes) -> bytes:
         return (with_marked_indexes(batch) if self.has_titan else None) or batch
 
 
-class _FilterRequest(Struct, frozen=True):
-    """A request to filter the first `size` bytes of the file `path`, which is open as `link`."""
+class SharedFile(Struct, frozen=True):
+    """The first `size` bytes of the file `path`, which a subprocess can open as `link`."""
 
-    log_filter: LogFilter
     path: Path
     link: str
     size: int
     key: FileKey | None
+
+    @classmethod
+    def of(cls, file: OpenFile) -> SharedFile:
+        """Describe a file that this process keeps open."""
+        return cls(file.path, f"/proc/{os.getpid()}/fd/{file.descriptor}", file.size, file.key)
+
+    @contextmanager
+    def opened(self, reads: PolicyReader) -> Iterator[OpenFile]:
+        """Open the file, to read it within the restrictions of `reads`."""
+        with reading(self.path):
+            descriptor = os.open(self.link, os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            yield OpenFile(self.path, descriptor, self.size, self.key, reads.pread)
+        finally:
+            close_descriptor(descriptor)
+
+
+def reader_lost(folder: Path, death: HelperDiedError) -> BkctlError:
+    """Return the error for the death of a subprocess that reads the WAL in `folder`."""
+    return death.reader_error(
+        f"{folder}: a process that reads the write-ahead log ended unexpectedly: {death}"
+    )
+
+
+class _FilterRequest(Struct, frozen=True):
+    log_filter: LogFilter
+    file: SharedFile
     reads: PolicyReader
 
 
@@ -115,10 +133,7 @@ class ParallelFilters:
                     yield from answer
             self._idle.append(helper)
         except HelperDiedError as e:
-            raise e.reader_error(
-                f"{file.path.parent}: a process that reads the write-ahead log ended "
-                f"unexpectedly: {e}"
-            ) from None
+            raise reader_lost(file.path.parent, e) from None
 
     def close(self) -> None:
         """Stop the subprocesses."""
@@ -128,9 +143,7 @@ class ParallelFilters:
     def _start_idle(self) -> None:
         while self._idle and self._waiting:
             helper, (log_filter, file) = self._idle.pop(), self._waiting.popleft()
-            link = f"/proc/{os.getpid()}/fd/{file.descriptor}"
-            request = _FilterRequest(log_filter, file.path, link, file.size, file.key, self._reads)
-            answers = helper.ask(request)
+            answers = helper.ask(_FilterRequest(log_filter, SharedFile.of(file), self._reads))
             next(answers)  # This sends the request; the first answer is empty.
             self._running.append((helper, answers))
 
@@ -146,10 +159,7 @@ def _filter_file(request: _FilterRequest) -> Iterator[_Answer]:
     yield []
     if request.reads.policy.is_low_priority:
         priority.lower()
-    with reading(request.path):
-        descriptor = os.open(request.link, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        file = OpenFile(request.path, descriptor, request.size, request.key, request.reads.pread)
+    with request.file.opened(request.reads) as file:
         for batch in request.log_filter.batches(file, progress):
             held.append(batch)
             size += len(batch)
@@ -157,7 +167,5 @@ def _filter_file(request: _FilterRequest) -> Iterator[_Answer]:
             if size >= _HELD_BYTES or request.reads.policy.is_low_priority:
                 yield held
                 held, size = [], 0
-    finally:
-        close_descriptor(descriptor)
     yield held
     yield progress.summary

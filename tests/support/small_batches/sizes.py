@@ -118,6 +118,7 @@ store.db.encrypted_fallback_scan _PART_BYTES:65536 _CHUNK:256
 store.encryption.file_dict _CHUNK:16
 store.format.edit_columns _FEW_EDITS
 store.format.manifest_writer _FILES_PER_EDIT
+store.format.memtable _ENCODED_BYTES:256
 store.format.wal_filter _JOINED_SIZE:64
 store.format.wal_writes _FEW_LANES
 store.rescue.set_aside _LOOKUP_BYTES:256
