@@ -159,6 +159,14 @@ def binary_array(strings: ByteStrings, is_null: Mask, kind: pa.DataType) -> pa.A
     return pa.Array.from_buffers(kind, count, [valid, pa.py_buffer(ends), data])
 
 
+def has_value_over(array: pa.Array, size: int) -> bool:
+    """Return whether an Arrow array has a text or binary value of more than `size` bytes."""
+    values = array.storage if isinstance(array, pa.ExtensionArray) else array
+    if values.nbytes <= size or values.type not in (pa.string(), pa.binary()):
+        return False
+    return bool((pc.max(pc.binary_length(values)).as_py() or 0) > size)
+
+
 def _decimals(formatted: ByteStrings, is_null: Mask, wanted: pa.DataType) -> pa.Array:
     texts = binary_array(formatted, is_null, pa.string())
     if wanted.precision > _MOST_INT64_DIGITS:

@@ -14,7 +14,7 @@ import pyarrow as pa
 import zstandard
 
 from bkctl.errors import BkctlError
-from bkctl.export.formats.arrow import to_arrow_arrays, type_of
+from bkctl.export.formats.arrow import has_value_over, to_arrow_arrays, type_of
 from bkctl.export.formats.csv_sql import TextRows
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.process import heap
@@ -25,6 +25,7 @@ from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.schema.table_info import Column
 
 if TYPE_CHECKING:
+    import pyarrow.parquet as pq
     from cryptography.hazmat.primitives.ciphers import CipherContext
 
     from bkctl.codec.cipher import Cipher
@@ -40,6 +41,15 @@ _DICTIONARY_BYTES = 256 << 10
 
 With Arrow's default of 1 MiB, a table with unique IDs needs 30 MiB more, and its file is larger.
 """
+_HUGE_VALUE_BYTES = 8 << 20
+"""A Parquet column with a longer value has neither statistics nor a dictionary in that file.
+
+Arrow copies a value six more times for them, although Parquet stores no long minimum or maximum.
+"""
+
+
+class NewFileError(Exception):
+    """Rows were not written, because they need other settings than the file has begun with."""
 
 
 class RowsFile(Protocol):
@@ -189,20 +199,14 @@ class ParquetFile:
 
         The columns whose IDs are in `wide` get a more permissive type, such as text for a date.
         """
-        import pyarrow.parquet as pq  # slow to load, and other formats do without
-
         self._output, self._columns, self._wide = output, columns, wide
         self._group_bytes = min(group_bytes, _GROUP_BYTES)
         fields = [
             pa.field(each.name.text, type_of(each, is_wide=each.id in wide)) for each in columns
         ]
         self._schema = pa.schema(fields)
-        self._writer = pq.ParquetWriter(
-            pa.PythonFile(output, "w"),
-            self._schema,
-            compression=compression,
-            dictionary_pagesize_limit=_DICTIONARY_BYTES,
-        )
+        self._compression, self._huge = compression, set[str]()
+        self._writer: pq.ParquetWriter | None = None
         self._batches: list[pa.RecordBatch] = []
         self._waiting = self._rows = 0
         self.plain_bytes = 0
@@ -212,8 +216,16 @@ class ParquetFile:
         return self._output.size
 
     def write(self, rows: RowBatch) -> None:
-        """Append rows; raise TooNarrowError if a value does not fit its column's Parquet type."""
+        """Append rows; raise TooNarrowError if a value does not fit its column's Parquet type.
+
+        Raise NewFileError if a column gets its first huge value after the first row group.
+        """
         arrays = to_arrow_arrays(rows, self._columns, self._wide)
+        for name, array in zip(self._schema.names, arrays, strict=True):
+            if name not in self._huge and has_value_over(array, _HUGE_VALUE_BYTES):
+                if self._writer is not None:
+                    raise NewFileError
+                self._huge.add(name)
         batch = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         self._batches.append(batch)
         self._waiting += batch.nbytes
@@ -234,19 +246,35 @@ class ParquetFile:
 
     def finish(self, *, sync: bool) -> FinishedSst:
         self._write_group()
-        self._writer.close()
+        self._opened().close()
         return self._output.finish(sync=sync)
 
     def abandon(self) -> None:
-        self._writer.is_open = False  # or the writer's finalizer would write the footer
+        if self._writer is not None:
+            self._writer.is_open = False  # or the writer's finalizer would write the footer
         self._batches = []
         self._output.abandon()
+
+    def _opened(self) -> pq.ParquetWriter:
+        import pyarrow.parquet as pq  # slow to load, and other formats do without
+
+        if self._writer is None:
+            others = [name for name in self._schema.names if name not in self._huge]
+            self._writer = pq.ParquetWriter(
+                pa.PythonFile(self._output, "w"),
+                self._schema,
+                compression=self._compression,
+                use_dictionary=others if self._huge else True,
+                write_statistics=others if self._huge else True,
+                dictionary_pagesize_limit=_DICTIONARY_BYTES,
+            )
+        return self._writer
 
     def _write_group(self) -> None:
         if self._batches:
             table = pa.Table.from_batches(self._batches, self._schema)
             self._batches, self._waiting, self._rows = [], 0, 0
-            self._writer.write_table(table, row_group_size=len(table))
+            self._opened().write_table(table, row_group_size=len(table))
             heap.limit_growth()  # buffered row groups fragment the heap
 
 

@@ -26,7 +26,14 @@ from bkctl.export.model.raw_kv import Pairs, raw_pairs
 from bkctl.export.model.row_batch import RowBatch
 from bkctl.export.model.rows_by_id import RowsById
 from bkctl.export.model.tables import ExportedTable
-from bkctl.export.output.files import ENDINGS, OutputFile, ParquetFile, RowsFile, TextFile
+from bkctl.export.output.files import (
+    ENDINGS,
+    NewFileError,
+    OutputFile,
+    ParquetFile,
+    RowsFile,
+    TextFile,
+)
 from bkctl.mvcc.entries.entry_batch import EntryBatch, EntrySegment
 from bkctl.mvcc.entries.entry_values import merge_values
 from bkctl.mvcc.entries.table_boundaries import by_part
@@ -277,6 +284,10 @@ class RowFiles:
         except TooNarrowError as e:
             ids = " ".join(map(str, (table.model.id, *e.column_ids)))
             raise TooNarrowColumnError(ids) from None
+        except NewFileError:
+            self._save()
+            self._file = self._begin(table)
+            self._file.write(rows)
         self._rows += len(rows)
         self.total_kvs += len(rows)
         self._memory += self._memory_of(table, rows) if memory is None else memory

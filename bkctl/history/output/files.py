@@ -21,7 +21,7 @@ from bkctl.errors import UsageError
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows
 from bkctl.export.model.file_names import METADATA, file_name
-from bkctl.export.output.files import OutputFile, ParquetFile, RowsFile, TextFile
+from bkctl.export.output.files import NewFileError, OutputFile, ParquetFile, RowsFile, TextFile
 from bkctl.history.changes import ChangeBatch
 from bkctl.history.ddl import Ddl
 from bkctl.history.model import History
@@ -133,6 +133,9 @@ class ChangeFiles:
             self._save(layout)
             self.widened.update(f"{info.full_name}: {columns[id].name.text}" for id in e.column_ids)
             self._write_batch(batch, file.wide.union(e.column_ids))
+        except NewFileError:
+            self._save(layout)
+            self._write_batch(batch, file.wide)
         else:
             # An encrypted file is smaller, because it is decrypted into memory for its upload.
             if file.output.size >= _FILE_BYTES // (1 if self._cipher is None else 4):
