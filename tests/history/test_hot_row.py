@@ -41,6 +41,7 @@ def small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorting, "_BLOCK_BYTES", SIZE)
     monkeypatch.setattr(part_reader, "_CHUNK", 50_000)
     monkeypatch.setattr(log, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(write_records, "MOST_BYTES", 100_000)
     monkeypatch.setattr(table_writes, "BATCH_BYTES", 100_000)
 
 
@@ -78,6 +79,29 @@ def test_stored_versions_are_reversed_on_disk(tmp_path: Path) -> None:
         check_versions(next(write_records.key_histories(records, COMMITS[0], 1 << 20, tmp_path)))
 
     assert peak_of(run) < LIMIT
+
+
+@pytest.mark.parametrize("most_versions", [10, 100])
+def test_a_few_large_versions_are_not_held_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, most_versions: int
+) -> None:
+    size, commits = 250_000, COMMITS[:60]
+    monkeypatch.setattr(write_records, "MOST_VERSIONS", most_versions)
+    monkeypatch.setattr(sorting, "_MAX_MERGED_BYTES", 4 * size)
+    keys = ByteStrings.of([versioned_key(KEY, ts) for ts in reversed(commits)])
+    writes = ByteStrings.of([b"P" + encode_uvarint(ts - 1) for ts in reversed(commits)])
+
+    def fetch(wanted: ByteStrings):
+        for key in wanted.tolist():
+            yield ByteStrings.of([key]), ByteStrings.of([key[-1:] * size])
+
+    def run() -> None:
+        records = write_records.MvccRecords([(keys, writes)], fetch)
+        found = next(write_records.key_histories(records, 100, 1 << 20, tmp_path))
+        for version, ts in zip(found.versions, commits, strict=True):
+            assert version == Version(ts, ts - 1, versioned_key(KEY, ts - 1)[-1:] * size)
+
+    assert peak_of(run) < len(commits) * size // 2
 
 
 def test_logged_versions_are_streamed_and_rolled_back_values_released(tmp_path: Path) -> None:

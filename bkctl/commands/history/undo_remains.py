@@ -5,7 +5,6 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable, Sequence
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -80,6 +79,8 @@ def _list_rows_without_past(
     plan: UndoPlan, history: StoreHistory, tables: Sequence[PhysicalTable], request: UndoRequest
 ) -> None:
     """Add to the plan the selected rows whose earlier versions are no longer in the stores."""
+    from bkctl.codec.batches import bounded_batches
+    from bkctl.history.model import MOST_BYTES
     from bkctl.history.undo.column_history import ColumnHistory
     from bkctl.history.undo.statements import TableStatements, condition_of
     from bkctl.history.undo.steps import Conflict
@@ -90,7 +91,9 @@ def _list_rows_without_past(
         rows, name = TablePart(table.id), table.definitions[-1].info.full_name
         found = history.without_past(rows.prefix, rows.end)
         selected = ((key, write) for key, write in found if request.selects(write))
-        while writes := list(islice(selected, _ROWS_AT_ONCE)):
+        for writes in bounded_batches(
+            selected, lambda each: len(each[1].value or b""), MOST_BYTES, _ROWS_AT_ONCE
+        ):
             plan.found_txns |= request.txns & {write.start_ts for _, write in writes}
             images = [(key, write.value) for key, write in writes if write.value]
             deleted[name] += len(writes) - len(images)

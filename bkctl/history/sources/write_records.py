@@ -1,8 +1,8 @@
 """Turns batches of write CF records and their default CF values into key histories.
 
 The records of changed keys are selected with NumPy, so no Python code runs for an unchanged key.
-A hot key, whose versions may not fit in memory, is turned from newest first to oldest first by an
-external sort.
+A hot key, whose versions are too many or too large for memory, is turned from newest first to
+oldest first by an external sort.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
-from bkctl.history.model import MOST_VERSIONS, KeyHistory, Version
+from bkctl.history.model import MOST_BYTES, MOST_VERSIONS, KeyHistory, Version
 from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key, decode_data_key, encode_ts
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
 from bkctl.mvcc.format.version_batch import (
@@ -31,16 +31,16 @@ from bkctl.mvcc.format.version_batch import (
 )
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK
 from bkctl.mvcc.scan.visible_versions import Picker
-from bkctl.pitr.log.sorting import Sorter
+from bkctl.pitr.log.sorting import Sorter, sort_batches
 
 Batch = tuple[ByteStrings, ByteStrings]
 """Data keys with timestamps in ascending order, and their values. A batch is never empty."""
 
 _MOST_RECORDS = 1 << 14
-# The size of a value in the default CF is unknown until it is read, and can be megabytes.
-_MOST_LONG_VALUES = 64
 # Precedes the value of a hot key's version while it is sorted: commit_ts, start_ts and the type.
 _HEAD = struct.Struct(">QQB")
+_Entries = Iterator[list[bytes]]
+"""Batches of one key's versions in any order, each as a `_HEAD` and a value."""
 
 
 class MvccRecords(Struct, frozen=True):
@@ -70,22 +70,18 @@ def history_batches(
 ) -> Iterator[list[KeyHistory]]:
     """Yield the results of `key_histories` in batches of a few MiB, which are never empty.
 
-    A key with too many versions for memory gets a batch of its own, and its versions are an
-    iterator. The versions of all other keys are lists.
+    A key whose versions are too many or too large for memory gets a batch of its own, and its
+    versions are an iterator. The versions of all other keys are lists.
     """
     pieces = _regrouped(_selected(records.writes, start_ts, end_ts))
     for hot_key, group in groupby(pieces, itemgetter(0)):
         batches = (batch for _, batch in group)
         if hot_key:
-            versions = _oldest_first(hot_key, batches, records, work_dir)
-            oldest, raw_key = next(versions), decode_data_key(hot_key)
-            if oldest.commit_ts > start_ts:
-                yield [KeyHistory(raw_key, None, chain([oldest], versions))]
-            else:
-                yield [KeyHistory(raw_key, oldest.value, versions)]
+            entries = _entries_of(hot_key, batches, records, work_dir)
+            yield [_hot_history(hot_key, entries, start_ts, work_dir)]
         else:
             for keys, values in batches:
-                yield from _histories(keys, values, records, start_ts)
+                yield from _histories(keys, values, records, start_ts, work_dir)
 
 
 def visible_pairs(records: MvccRecords, ts: int) -> Iterator[tuple[bytes, bytes]]:
@@ -143,11 +139,7 @@ def _regrouped(batches: Iterable[Batch]) -> Iterator[tuple[bytes, Batch]]:
         keys, values = batch if held is None else _joined([held, batch])
         firsts = np.flatnonzero(VersionKeys.read(keys, b"").is_new)
         bounds = np.append(firsts, len(keys))
-        counts = np.diff(bounds)
-        is_hot = counts > MOST_VERSIONS
-        if counts.max() > _MOST_LONG_VALUES:
-            is_long = _is_long(_parse(keys, values))
-            is_hot |= np.add.reduceat(is_long, firsts, dtype=np.int64) > _MOST_LONG_VALUES
+        is_hot = np.diff(bounds) > MOST_VERSIONS
         is_hot[0] |= keys[0][:-TS_SIZE] == hot_key
         done = 0
         for first, stop in zip(firsts[is_hot].tolist(), bounds[1:][is_hot].tolist(), strict=True):
@@ -174,39 +166,53 @@ def _is_long(records: WriteRecords) -> np.typing.NDArray[np.bool_]:
     return is_long
 
 
-def _oldest_first(
+def _hot_history(
+    data_key: bytes, entries: _Entries, start_ts: int, work_dir: Path | None
+) -> KeyHistory:
+    """Read all `entries` of one key, and return its history with an iterator of the versions."""
+    versions = map(_version_of, chain.from_iterable(sort_batches(entries, work_dir)))
+    oldest, raw_key = next(versions), decode_data_key(data_key)
+    if oldest.commit_ts > start_ts:
+        return KeyHistory(raw_key, None, chain([oldest], versions))
+    return KeyHistory(raw_key, oldest.value, versions)
+
+
+def _version_of(entry: bytes) -> Version:
+    commit_ts, txn, kind = _HEAD.unpack_from(entry)
+    return Version(commit_ts, txn, entry[_HEAD.size :] if kind == PUT else None, kind == LOCK)
+
+
+def _entries_of(
     data_key: bytes, batches: Iterable[Batch], source: MvccRecords, work_dir: Path | None
-) -> Iterator[Version]:
-    """Yield the versions of one key, after reading all of its records and values."""
-    with contextlib.closing(Sorter(work_dir)) as by_commit:
-        # The default CF is ordered by start_ts, which need not be the order of the commits.
-        with contextlib.closing(Sorter(work_dir)) as by_start:
-            for keys, stored in batches:
-                records = _parse(keys, stored)
-                starts, is_long = records.start_ts(np.arange(len(keys))), _is_long(records)
-                columns = (decode_timestamps(keys), starts, records.types)
-                heads = list(map(_HEAD.pack, *(each.tolist() for each in columns)))
-                lengths = np.maximum(records.short_lengths, 0)
-                short_starts = np.where(lengths > 0, records.short_starts, 0)
-                values = ByteStrings(records.data, short_starts, lengths).tolist()
-                by_commit.add([heads[n] + values[n] for n in np.flatnonzero(~is_long).tolist()])
-                long_rows = np.flatnonzero(is_long).tolist()
-                by_start.add([encode_ts(int(starts[n])) + heads[n] for n in long_rows])
-            wanted = chain.from_iterable(by_start.batches())
-            while some := list(islice(wanted, _MOST_RECORDS)):
-                long_heads = (each[TS_SIZE:] for each in some)
-                default_keys = ByteStrings.of([data_key + each[:TS_SIZE] for each in some])
-                for _, chunk in source.fetch(default_keys):
-                    by_commit.add([next(long_heads) + value for value in chunk.tolist()])
-        for entry in chain.from_iterable(by_commit.batches()):
-            commit_ts, txn, kind = _HEAD.unpack_from(entry)
-            yield Version(
-                commit_ts, txn, entry[_HEAD.size :] if kind == PUT else None, kind == LOCK
-            )
+) -> _Entries:
+    """Yield the versions of a key whose write records are `batches`."""
+    # The default CF is ordered by start_ts, which need not be the order of the commits.
+    with contextlib.closing(Sorter(work_dir)) as by_start:
+        for keys, stored in batches:
+            records = _parse(keys, stored)
+            starts, is_long = records.start_ts(np.arange(len(keys))), _is_long(records)
+            columns = (decode_timestamps(keys), starts, records.types)
+            heads = list(map(_HEAD.pack, *(each.tolist() for each in columns)))
+            lengths = np.maximum(records.short_lengths, 0)
+            short_starts = np.where(lengths > 0, records.short_starts, 0)
+            values = ByteStrings(records.data, short_starts, lengths).tolist()
+            yield [heads[n] + values[n] for n in np.flatnonzero(~is_long).tolist()]
+            long_rows = np.flatnonzero(is_long).tolist()
+            by_start.add([encode_ts(int(starts[n])) + heads[n] for n in long_rows])
+        wanted = chain.from_iterable(by_start.batches())
+        while some := list(islice(wanted, _MOST_RECORDS)):
+            long_heads = (each[TS_SIZE:] for each in some)
+            default_keys = ByteStrings.of([data_key + each[:TS_SIZE] for each in some])
+            for _, chunk in source.fetch(default_keys):
+                yield [next(long_heads) + value for value in chunk.tolist()]
 
 
 def _histories(
-    keys: ByteStrings, stored: ByteStrings, source: MvccRecords, start_ts: int
+    keys: ByteStrings,
+    stored: ByteStrings,
+    source: MvccRecords,
+    start_ts: int,
+    work_dir: Path | None,
 ) -> Iterator[list[KeyHistory]]:
     """Build key histories from write CF records that include all needed versions of each key."""
     read, records = VersionKeys.read(keys, b""), _parse(keys, stored)
@@ -239,14 +245,44 @@ def _histories(
     # The default CF is ordered by start_ts, and pessimistic transactions commit in another order.
     long_rows = np.flatnonzero(is_put & ~is_short)
     long_rows = long_rows[np.lexsort((~starts[long_rows], key_numbers[long_rows]))]
+    chunks = iter(source.fetch(with_timestamps(keys.take(long_rows), starts[long_rows])))
+    # Each long value's key, and then the end. A key is complete if it precedes `owners[fetched]`.
+    owners = np.append(key_numbers[long_rows], len(bounds) - 1)
+    sizes = np.zeros(len(keys), np.int64)
     done = fetched = 0
-    for _, chunk in source.fetch(with_timestamps(keys.take(long_rows), starts[long_rows])):
-        values[long_rows[fetched : fetched + len(chunk)]] = _objects(chunk)
+
+    def fetch_more() -> None:
+        nonlocal fetched
+        _, chunk = next(chunks)
+        rows = long_rows[fetched : fetched + len(chunk)]
+        values[rows], sizes[rows] = _objects(chunk), chunk.lengths
         fetched += len(chunk)
-        if fetched < len(long_rows) and (ready := int(key_numbers[long_rows[fetched]])) > done:
+
+    def entries_of(number: int) -> _Entries:
+        """Yield the versions of the key at position `number` as their values arrive."""
+        rows = np.arange(bounds[number], bounds[number + 1])
+        while True:
+            is_waiting = is_put[rows] & np.equal(values[rows], np.array(None))
+            known, rows = rows[~is_waiting], rows[is_waiting]
+            columns = (read.commit_ts[known], starts[known], records.types[known])
+            heads = map(_HEAD.pack, *(each.tolist() for each in columns))
+            yield [head + (values[row] or b"") for head, row in zip(heads, known, strict=True)]
+            values[known] = None
+            if not len(rows):
+                return
+            fetch_more()
+
+    while done < len(bounds) - 1:
+        if (ready := int(owners[fetched])) > done:
             yield completed(done, ready)
             done = ready
-    yield completed(done, len(bounds) - 1)
+        # The size of a value in the default CF is unknown until it is read.
+        elif sizes[bounds[done] : bounds[done + 1]].sum() > MOST_BYTES:
+            data_key = keys[int(bounds[done])][:-TS_SIZE]
+            yield [_hot_history(data_key, entries_of(done), start_ts, work_dir)]
+            done += 1
+        else:
+            fetch_more()
 
 
 def _objects(strings: ByteStrings) -> np.typing.NDArray[np.object_]:

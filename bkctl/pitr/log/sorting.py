@@ -25,6 +25,8 @@ from bkctl.process.folders import temp_file_errors
 # This limits a sorter's memory. More data goes to its temporary file.
 RUN_BYTES = 40 << 20
 MAX_RUNS = 128
+# A merge holds a string of each run, so runs with long strings are merged a few at a time.
+_MAX_MERGED_BYTES = 128 << 20
 _BLOCK_BYTES = 64 << 10
 # The memory that Python needs for a string in a list, besides its content.
 _OVERHEAD = 56
@@ -42,6 +44,7 @@ class Sorter:
     def __init__(self, work_dir: Path | None) -> None:
         self._file = _RunFile(work_dir)
         self._runs: list[_Run] = []
+        self._longest: list[int] = []
         self._held: list[bytes] = []
         self._size = 0
 
@@ -59,10 +62,10 @@ class Sorter:
             yield self._held
             return
         self._write_run()
-        runs, file = self._runs, self._file
-        while len(runs) > MAX_RUNS:
-            merged = file.write(_merge([file.read(run) for run in runs[:MAX_RUNS]]))
-            runs = [*runs[MAX_RUNS:], merged]
+        runs, longest, file = self._runs, self._longest, self._file
+        while len(runs) > (count := _mergeable(longest)):
+            merged = file.write(_merge([file.read(run) for run in runs[:count]]))
+            runs, longest = [*runs[count:], merged], [*longest[count:], max(longest[:count])]
         yield from _merge([file.read(run) for run in runs])
 
     def close(self) -> None:
@@ -72,6 +75,7 @@ class Sorter:
 
     def _write_run(self) -> None:
         self._held.sort()
+        self._longest.append(max(map(len, self._held), default=0))
         self._runs.append(self._file.write([self._held]))
         self._held, self._size = [], 0
 
@@ -85,6 +89,11 @@ def sort_batches(batches: Iterable[list[bytes]], work_dir: Path | None) -> _Batc
         for batch in batches:
             sorter.add(batch)
         yield from sorter.batches()
+
+
+def _mergeable(longest: list[int]) -> int:
+    """Return how many of the first runs to merge at once, given each run's longest string."""
+    return max(2, bisect_right(list(accumulate(longest[:MAX_RUNS])), _MAX_MERGED_BYTES))
 
 
 def _merge(runs: list[_Batches]) -> _Batches:

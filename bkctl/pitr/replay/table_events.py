@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import islice
 from typing import TypeVar
 
 import msgspec
 from msgspec import Struct, field
 
+from bkctl.codec.batches import bounded_batches
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.pitr.replay.versions import LogWindow
@@ -29,6 +29,7 @@ _T = TypeVar("_T")
 _COUNTERS = (ROW_ID, INCREMENT_ID, RANDOM_ID)
 _MOST_KEPT = 16
 _BATCH = 4096
+_BATCH_BYTES = 4 << 20
 _LIGHTNING_TABLE = "table_meta"
 _OWN = Needed(lambda each: each.name.lower() == "mysql" or "lightning" in each.name.lower())
 
@@ -252,7 +253,9 @@ class TableEvents:
         """Yield each logged row of a table with the definition `stored`, and its commit time."""
         part = TablePart(table_id)
         puts = (each for each in self._log.versions(part.prefix, part.end) if each.value)
-        while batch := list(islice(puts, _BATCH)):
+        for batch in bounded_batches(
+            puts, lambda each: len(each.value or b""), _BATCH_BYTES, _BATCH
+        ):
             from bkctl.tidb.values.supported_features import read_known_model
             from bkctl.tidb.values.table_decoder import shown_rows
 

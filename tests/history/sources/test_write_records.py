@@ -54,10 +54,13 @@ def records_of(stored: Stored, size: int) -> MvccRecords:
 
     def fetch(keys: ByteStrings):
         nonlocal last
-        for key in keys.tolist():
+        wanted = keys.tolist()
+        for key in wanted:
             assert key > last
             last = key
-            yield ByteStrings.of([key]), ByteStrings.of([defaults[key]])
+        for at in range(0, len(wanted), step := 1 + size % 3):
+            some = wanted[at : at + step]
+            yield ByteStrings.of(some), ByteStrings.of([defaults[key] for key in some])
 
     batches = [zip(*writes[at : at + size], strict=True) for at in range(0, len(writes), size)]
     return MvccRecords([tuple(map(ByteStrings.of, batch)) for batch in batches], fetch)
@@ -70,14 +73,13 @@ def value_at(records, ts: int) -> bytes | None:
     return None
 
 
-@pytest.mark.parametrize("has_hot_keys", [False, True])
-def test_histories_match_the_model(has_hot_keys: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    if has_hot_keys:
-        monkeypatch.setattr(write_records, "MOST_VERSIONS", 3)
-        monkeypatch.setattr(write_records, "_MOST_LONG_VALUES", 1)
+@pytest.mark.parametrize("limit", ["", "MOST_VERSIONS", "MOST_BYTES"])
+def test_histories_match_the_model(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if limit:
+        monkeypatch.setattr(write_records, limit, 3)
         monkeypatch.setattr(write_records, "_MOST_RECORDS", 5)
         monkeypatch.setattr(sorting, "RUN_BYTES", 150)
-    for seed in range(60 if has_hot_keys else 300):
+    for seed in range(60 if limit == "MOST_VERSIONS" else 300):
         rng = random.Random(seed)
         stored, size = draw(rng), rng.choice([1, 2, 3, 7, 100])
         start_ts, end_ts = sorted(rng.choices(range(18, 42), k=2))

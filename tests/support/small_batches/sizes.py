@@ -26,12 +26,12 @@ codec.stream CHUNK:16
 codec.strings _FEW _FEW_ROWS _NARROW _GAP _FAR _CACHED:2048 _HANDFUL
 export.formats.csv_sql _STATEMENT_BYTES:64
 export.model.request PIECE_SIZE:16384
-export.output.files _DICTIONARY_BYTES:64
+export.output.files _DICTIONARY_BYTES:64 _HUGE_VALUE_BYTES:256
 export.output.row_files _BATCH_BYTES:4096
 history.output.files _FILE_BYTES:4096
 history.sources.cluster _BATCH _VALUE_BYTES:256 _MOST_SKIPPED
 history.sources.history_files _CHUNK_BYTES:256
-history.sources.write_records _MOST_RECORDS:2 _MOST_LONG_VALUES
+history.sources.write_records _MOST_RECORDS:2
 history.summary _MAX_PADDED
 history.undo.apply _SORTED_GROUPS
 history.undo.locks _GUARDS_AT_ONCE
@@ -55,12 +55,12 @@ pitr.log.damage _PARTS_AT_A_TIME
 pitr.log.part_index _FILES_AT_A_TIME
 pitr.log.part_reader _CHUNK:16
 pitr.log.seen_flushes _HOURS_AT_A_TIME
-pitr.log.sorting RUN_BYTES:4096 MAX_RUNS:2 _BLOCK_BYTES:64
+pitr.log.sorting RUN_BYTES:4096 MAX_RUNS:2 _MAX_MERGED_BYTES:64 _BLOCK_BYTES:64
 pitr.log.sst_records _CHUNK:64
 pitr.replay.fill _BATCH_BYTES:64
 pitr.replay.range_passes RANGE_BYTES:16384
 pitr.replay.sst_files _FILE_BYTES:4096
-pitr.replay.table_events _BATCH
+pitr.replay.table_events _BATCH _BATCH_BYTES:64
 process.files.small _CHUNK:64
 raft.raft_apply.apply_process _BATCH
 raft.raft_apply.before_gap _TAKEN
