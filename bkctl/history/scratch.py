@@ -14,7 +14,8 @@ from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.process.sqlite_files import sqlite_files_in, sqlite_folder
 from bkctl.process.temp_space import mebibytes, ran_out_of_space, require_temp_space
 
-_BUFFERED_ROWS, _BUFFERED_BYTES = 64, 64 << 10
+_BUFFERED_ROWS = 64
+_BUFFERED_BYTES = 64 << 10
 
 
 @contextlib.contextmanager

@@ -25,7 +25,8 @@ SCHEMA = """
     CREATE TABLE hashes (batch)
 """
 TABLES = ("lookalikes", "hashes")
-_BITS_PER_WRITE, _MOST_FILTER_BYTES = 512, 16 << 20
+_BITS_PER_WRITE = 512
+_MOST_FILTER_BYTES = 16 << 20
 
 
 class _BloomFilter:

@@ -72,7 +72,8 @@ _ASSUMED = Routine('the lines that start with "assumed" say what the stored data
 _MOST_NAMES = 3
 # Looking up the member of an enum is slow in a loop over rows.
 _SELECTED, _GUARD = Author.SELECTED, Action.GUARD
-_BATCH_ROWS, _BATCH_BYTES = 512, 256 << 10
+_BATCH_ROWS = 512
+_BATCH_BYTES = 256 << 10
 _NOT_REPEATED = (
     "no later statement would have changed or used the rows that are {}, had it seen their old "
     "values; such statements are not repeated"
@@ -444,10 +445,11 @@ class _Planner:
         outcome, plan = verdict.outcome, self._plan
         sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
         wanted, reason = decision.wanted, decision.reason
-        # An uncertain row that looks unchanged can be another row with the same values.
-        is_open = reason or decision.is_settled or decision.is_uncertain or wanted != current
         self._add_hints(verdict)
-        if verdict.blocked is not None and is_open:
+        # An uncertain row that looks unchanged can be another row with the same values.
+        if verdict.blocked is not None and (
+            reason or decision.is_settled or decision.is_uncertain or wanted != current
+        ):
             changed = range(len(sql.columns))
             columns = [n for n in changed if not (current and wanted) or current[n] != wanted[n]]
             if decision.is_settled:
@@ -501,8 +503,8 @@ class _Planner:
             is_locked = decision.reason in (MAYBE_WRITTEN, LOCKED_WHILE_ABSENT)
             if is_locked and not self._request.ignores_locks:
                 hints.add(_ONLY_LOCKED)
-        is_reverted = not is_blocked and decision.wanted != outcome.current
-        if is_reverted and (outcome.assumptions or outcome.current is None):
+        assumes = outcome.assumptions or outcome.current is None
+        if assumes and not is_blocked and decision.wanted != outcome.current:
             hints.add(_ASSUMED)
 
     def _add_conflict(

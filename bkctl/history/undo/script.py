@@ -12,7 +12,8 @@ rows with the wanted values, and rolls the transaction back if one differs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import groupby
+from itertools import chain, groupby
+from operator import attrgetter, itemgetter
 
 from bkctl.codec.controls import CONTROL, escape_controls
 from bkctl.export.formats.value_literals import bytes_literal
@@ -93,16 +94,15 @@ def _transaction(pages: Iterable[_Page], *, is_atomic: bool) -> Iterator[str]:
         yield "SET @skipped_before = @skipped"
         conditions.append("@skipped = @skipped_before")
     for page in pages:
-        for prelude, alike in groupby((step for _, step in page), lambda each: each.prelude):
+        for _, alike in groupby(map(itemgetter(1), page), attrgetter("settings")):
             steps = list(alike)
-            has_doubts = any(each.lenient_check for each in steps)
+            prelude, has_doubts = steps[0].prelude, any(map(attrgetter("lenient_check"), steps))
             if has_doubts and not compares:
                 yield "SET @adjusted = 0, @doubts = ''"
                 compares = True
             if prelude:
                 yield prelude
-            for step in steps:
-                yield from _step_lines(step)
+            yield from chain.from_iterable(map(_step_lines, steps))
             if has_doubts:
                 yield from _COMPARE
             if prelude:
@@ -118,15 +118,17 @@ def _transaction(pages: Iterable[_Page], *, is_atomic: bool) -> Iterator[str]:
     yield _COUNT_ERROR
 
 
-def _step_lines(step: Step) -> Iterator[str]:
+def _step_lines(step: Step) -> tuple[str, ...]:
+    lines: tuple[str, ...] = ()
     if statement := step.statement:
         count = _COUNT
         if step.lenient_check:
             doubt = bytes_literal(f" AND EXISTS ({step.lenient_check})".encode())
             count += f", @doubts = IF({_HAS_WARNED}, CONCAT(@doubts, {doubt}), @doubts)"
-        yield from _lines(statement, count)
+        lines = _lines(statement, count)
     if step.check:
-        yield from _lines(f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR)
+        lines += _lines(f"SET @skipped = @skipped + (NOT EXISTS ({step.check}))", _COUNT_ERROR)
+    return lines
 
 
 def _lines(statement: str, count: str) -> tuple[str, ...]:

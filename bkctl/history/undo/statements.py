@@ -135,6 +135,7 @@ class TableStatements:
         self._partitions: dict[int | None, str] = {
             each.id: f" PARTITION ({quoted(each.name)})" for each in info.partitions
         }
+        self._only_source = "" if self._partitions else self._source(())
 
     def sources_of(self, names: Iterable[str]) -> list[int]:
         """Return the positions of the columns `names`; a generated column stands for its inputs."""
@@ -296,7 +297,7 @@ class TableStatements:
         after, current, wanted = rows
         row = wanted if action is _INSERT else current
         assert row is not None
-        source, where = self._source(row), condition_of(row)
+        source, where = self._only_source or self._source(row), condition_of(row)
         if action is _INSERT:
             parts, checked = self._insert(row), self._all_checked
         else:
@@ -401,9 +402,9 @@ class TableStatements:
         return parts
 
     def _is_plain(self, literal: str, n: int) -> bool:
-        if (digits := literal.lstrip("-")).isdigit():
-            return n in self.numeric and (len(digits) < 19 or int(digits) < 1 << 63)
-        return literal == NULL or n in self._binary or (n in self.numeric and digits[0].isdigit())
+        if n in self.numeric and (digits := literal.lstrip("-"))[0].isdigit():
+            return len(digits) < 19 or not digits.isdigit() or int(digits) < 1 << 63
+        return literal == NULL or (n in self._binary and not literal.lstrip("-").isdigit())
 
     def _update(
         self, source: str, current: Row, wanted: Row, columns: Sequence[int], *, is_uncertain: bool

@@ -29,12 +29,15 @@ export.model.request PIECE_SIZE:16384
 export.output.files _DICTIONARY_BYTES:64 _HUGE_VALUE_BYTES:256
 export.output.row_files _BATCH_BYTES:4096
 history.output.files _FILE_BYTES:4096
+history.scratch _BUFFERED_ROWS _BUFFERED_BYTES
 history.sources.cluster _BATCH _VALUE_BYTES:256 _MOST_SKIPPED
 history.sources.history_files _CHUNK_BYTES:256
 history.sources.write_records _MOST_RECORDS:2
 history.summary _MAX_PADDED
 history.undo.apply _SORTED_GROUPS
 history.undo.locks _GUARDS_AT_ONCE
+history.undo.lookalikes _MOST_FILTER_BYTES
+history.undo.plan _BATCH_ROWS _BATCH_BYTES
 maintain.copy.backup _CHUNK:64
 maintain.copy.plan _CHUNK:64
 maintain.merge.plan RANGE_SIZE:16384
