@@ -4,10 +4,12 @@ import json
 import os
 import subprocess
 import sys
+import threading
 
 import pytest
 
 from bkctl.clients.checksum import Sums
+from bkctl.codec.proto.backup_service_pb2 import BackupResponse
 from bkctl.confirm.changes import ChangeTotals, cut_at, share_of_changes
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -18,6 +20,7 @@ from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.records import Lock, Write, versioned
 from tests.support.planted_bugs import plant_in_one_change
+from tests.support.ssh_hosts import SshHosts
 from tests.support.subprocess_runs import beside
 from tests.tidb.made import WRITE_REORG, index, index_key, number, row_key
 
@@ -256,3 +259,52 @@ def test_the_chain_is_downloaded_only_where_gc_may_have_hidden_a_delete(shop):
     shop.change()
     shop.collect_garbage()
     assert (is_cheap(), has_checksum(shop, ROW)) == (False, True)
+
+
+@pytest.mark.thorough
+def test_a_night_through_the_hosts_is_confirmed(shop, tmp_path):
+    def back_up():
+        words = [each for each in shop.backup_words() if not str(each).startswith("--db")]
+        env = os.environ | {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
+        topology = "--topology", hosts.cluster_dir / "meta.yaml", "--ssh-accept-new"
+        done = beside(*words, *topology, env=env)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout), done.stderr
+
+    night(shop)
+    shop.change()
+    with SshHosts(tmp_path / "home") as hosts:
+        hosts.add([shop.cluster.store_path(1)])
+        assert_confirmed(*back_up())
+
+
+@pytest.mark.thorough
+def test_a_signal_ends_a_request_that_a_store_never_answers(shop, monkeypatch, tmp_path):
+    def hang(self, request, *rest):
+        (tmp_path / "asked").touch()
+        released.wait()
+        return BackupResponse()
+
+    patch = f"""{WITHOUT_SAMPLE}
+import os, signal
+from bkctl.confirm import changes, early
+# The fork server may have been started with the signal blocked or ignored.
+signal.pthread_sigmask(signal.SIG_SETMASK, ())
+signal.signal(signal.SIGTERM, signal.SIG_DFL)
+early.EarlyTotals.add_range, changed_ranges._PACED_TRY_SECONDS, sent = lambda *_: None, 3600, []
+def may_ask(self, usual=changes.ChangeQuery._may_ask):
+    if not sent and os.path.exists({str(tmp_path / "asked")!r}):
+        sent.append(signal.raise_signal(signal.SIGTERM))
+    return usual(self)
+changes.ChangeQuery._may_ask = may_ask
+"""
+    night(shop)
+    shop.change()
+    released = threading.Event()
+    monkeypatch.setattr(backing_up.BackupService, "_back_up", hang)
+    try:
+        found = night(shop, patch=patch)[0]["confirmation"]
+    finally:
+        released.set()
+    assert (found["changes_share"], "interrupted" in found["reason"]) == (0, True)
+    assert shop.is_saved()
