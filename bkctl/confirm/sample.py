@@ -44,7 +44,8 @@ _MAX_BRIEF_BYTES = 2 << 20
 _FOR_CHANGES = 0.25
 _LATE_ATTEMPTS = 3
 _FILES, _FILE_BYTES = 4, 128 << 20
-_THREADS = 8
+# Each thread can exceed the budget by one run.
+_THREADS, _BRIEF_THREADS = 8, 2
 
 
 class Unequal(Struct, frozen=True):
@@ -113,6 +114,7 @@ class Sample:
         self.failure, self._error = "", ""
         self._pairs: Counter[Piece] = Counter()
         self._valid: set[str] = set()
+        self._threads = _THREADS
 
     @property
     def pairs(self) -> int:
@@ -130,6 +132,7 @@ class Sample:
         """Compare runs at random places in the `pieces` of `keys`, and validate a few new files."""
         places, most_bytes = Places(self._chain, pieces, rng), _MOST_BYTES
         if is_brief:
+            self._threads = _BRIEF_THREADS
             new_bytes = sum(each.size for each in self._chain.new_files(keys))
             most_bytes = min(most_bytes, _MAX_BRIEF_BYTES + new_bytes // 2)
         self._budget = self._spent()[0] + _MOST_OPENED, self._spent()[1] + most_bytes
@@ -188,7 +191,7 @@ class Sample:
 
     def _run_all(self, tasks: list[partial[None]], rng: random.Random) -> None:
         rng.shuffle(tasks)  # The time limit must not cut off one kind, or one part of the keys.
-        with self._cluster.pd.threads(_THREADS, "sample") as threads:
+        with self._cluster.pd.threads(self._threads, "sample") as threads:
             for each in [threads.submit(task) for task in tasks]:
                 self._wait(each)
                 each.result()
