@@ -41,7 +41,7 @@ from bkctl.tidb.schema.table_info import (
     PartitionDefinition,
     Table,
 )
-from bkctl.tidb.values.decode_column import BIT, ENUM, MOMENTS, SET, TIMESTAMP
+from bkctl.tidb.values.decode_column import BIT, ENUM, JSON, MOMENTS, SET, TIMESTAMP, VECTOR
 
 _BATCH_ROWS = 10_000
 _ROW_ID = "_tidb_rowid"
@@ -195,7 +195,7 @@ class PutBack:
                 continue  # TiDB refuses to compare some collations.
             own, other = quoted(new.name.text), quoted(old.name.text)
             columns.append(own)
-            equal.append(f"l.{own} <=> c.{other}")
+            equal.append(_same_value(new, old))
             if old.name.folded in placing:
                 low, high = (f"(SELECT {each}({other}) FROM {copy})" for each in ("MIN", "MAX"))
                 or_null = "" if new.has(NOT_NULL) else f" OR {own} IS NULL"
@@ -328,6 +328,19 @@ def _only(partitions: Sequence[PartitionDefinition]) -> str:
     """Return the clause that selects `partitions`, or "" if there are none."""
     names = ", ".join(quoted(each.name.text) for each in partitions)
     return names and f" PARTITION ({names})"
+
+
+def _same_value(live: Column, copy: Column) -> str:
+    """Return the condition that a column is equal, or NULL, in the live row `l` and the copy's `c`.
+
+    TiDB before 8.5 hashes only on `=`. With `<=>` alone, it would compare all pairs of rows.
+    """
+    own, other = f"l.{quoted(live.name.text)}", f"c.{quoted(copy.name.text)}"
+    if live.has(NOT_NULL) or copy.has(NOT_NULL):
+        return f"{own} = {other}"
+    if _type(live) != _type(copy) or live.type.kind in (BIT, JSON, VECTOR):
+        return f"{own} <=> {other}"
+    return f"COALESCE({own}, '') = COALESCE({other}, '') AND {own} <=> {other}"
 
 
 def _layout(table: Table) -> object:

@@ -138,6 +138,7 @@ def put_back_sql(*columns, **options):
         ([(7, "new"), (8, "row 1")], False),
         ([(7, "updated"), (7, "row 2999")], True),
         ([(7, None)], True),
+        ([(7, "")], False),
         ([*[(7, "newer")] * 2000, (7, "row 1")], True),
         ([(None, "first")], True),
         ([*[(6, "of a merged partition")] * 2000, (7, "row 1")], True),
@@ -159,6 +160,21 @@ def test_no_statements_double_the_rows_that_another_cluster_still_has(live, is_d
         assert bool(put_back.statements()) != is_doubled
     (note,) = put_back.notes
     assert ("still has rows" if is_doubled else "No live row equals") in note
+
+
+@pytest.mark.parametrize(
+    ("old", "live", "condition"),
+    [
+        ((0, 15), (0, 15), "COALESCE(l.`a`, '') = COALESCE(c.`a`, '') AND l.`a` <=> c.`a`"),
+        ((1, 3), (0, 8), "l.`a` = c.`a`"),
+        ((0, 3), (0, 246), "l.`a` <=> c.`a`"),  # 1 and 1.00 are equal, but not as text.
+    ],
+)
+def test_the_search_for_shared_rows_gives_tidb_a_key_for_its_hash_join(old, live, condition):
+    queries = []
+    columns = ([column(1, "a", *each)] for each in (old, live))
+    put_back_of(*columns, answer=lambda query: queries.append(query) or [(1,)]).statements()
+    assert queries[0].endswith(f" ON {condition} LIMIT 1")
 
 
 def test_all_partitions_are_compared_if_one_may_have_taken_over_the_rows():
