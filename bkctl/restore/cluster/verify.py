@@ -53,7 +53,7 @@ from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.base import Storage
 
 _FIRST_PAIRS = 32
-_CLOCK_SKEW_SECONDS = 60
+CLOCK_SKEW_SECONDS = 60
 VERIFYING = "comparing the restored data with the backup"
 
 
@@ -251,7 +251,7 @@ class _Comparison(Struct, frozen=True):
                     found = next(pairs, None)
                     continue
                 if each.expiry > expired_by:
-                    expired_by = physical_ms(pd.tso()) // 1000 + _CLOCK_SKEW_SECONDS
+                    expired_by = physical_ms(pd.tso()) // 1000 + CLOCK_SKEW_SECONDS
                 if not 0 < each.expiry <= expired_by:
                     return False
         return found is None

@@ -57,6 +57,7 @@ from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, warn_o
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import LOGGED_COPIES, Space
 from bkctl.restore.cluster.subscribers import Subscribers, describe_bypass, find_subscribers
+from bkctl.restore.cluster.verify import CLOCK_SKEW_SECONDS
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.foreign_keys import OrphanWatch
 from bkctl.restore.overwrite.schema_match import (
@@ -391,7 +392,9 @@ class _OverwriteRun:
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
                 stores = StoreClient(self._pd, api_version, is_raw=layout.has_plain_keys)
-                yield _Overwriter(self._chain, layout, self._pd, stores, keys, self._on_scanned)
+                yield _Overwriter(
+                    self._chain, layout, self._pd, stores, keys, self._on_scanned, time.time()
+                )
 
     def _reader(self, ts: int) -> Reader:
         return Reader(self._layout, self._pd, ts)
@@ -420,14 +423,15 @@ class _OverwriteRun:
 
         Raise ClusterError if other clients wrote to the keys or altered the tables meanwhile.
         """
-        ts, left = self._pd.tso(), Counts()
+        ts, left = self._pd.tso(), 0
         part.wait_for_locks(ts)
-        for _batch in part.changes(ts, left):
-            pass
+        for batch in part.changes(ts, Counts()):
+            # RawKV pairs keep expiring during the restore.
+            left += sum(map(len, unexpired([batch], time.time() + CLOCK_SKEW_SECONDS)))
         self._scope.check(self._reader(ts))
-        if left.different:
+        if left:
             raise ClusterError(
-                f"{left.different:,} keys still differ from the backup because other clients "
+                f"{left:,} keys still differ from the backup because other clients "
                 "wrote to them during the restore. Stop those writes, and run the command again"
             )
 
@@ -534,6 +538,8 @@ class _Overwriter(Struct, frozen=True):
     stores: StoreClient
     keys: KeySet
     on_scanned: Callable[[bytes], None]
+    started_at: float
+    """The Unix time by which pairs of the backup count as expired, in every comparison."""
 
     def changes(self, ts: int, counts: Counts) -> Iterator[PairBatch]:
         """Yield the puts and deletes that make the cluster, as of `ts`, equal to the backup."""
@@ -543,7 +549,7 @@ class _Overwriter(Struct, frozen=True):
             yield from differences(self._scan_backup(keys), current, counts)
 
     def _scan_backup(self, keys: KeyRange) -> Iterator[PairBatch]:
-        for batch in unexpired(self.chain.batches(keys.start_key, keys.end_key), time.time()):
+        for batch in unexpired(self.chain.batches(keys.start_key, keys.end_key), self.started_at):
             self.on_scanned(batch.keys[len(batch) - 1])
             yield batch
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,6 +17,7 @@ from bkctl.errors import ClusterError
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.verify import ExpectedSource, ReadBack
+from bkctl.restore.overwrite.run import _OverwriteRun
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
 from bkctl.ui.progress.transfer import TransferLine
 from examples.tikv_store import TikvStore
@@ -194,6 +197,24 @@ def test_only_an_expiring_pair_may_vanish_during_the_verification(tmp_path, monk
     monkeypatch.setattr(ReadBack, "run", after_loss)
     with raw_cluster(tmp_path / "new", API_V1TTL) as new:
         assert restore(archive, new, tmp_path).code == code
+
+
+@pytest.mark.parametrize(("ttl", "code"), [(3000, 0), (86400, 1), (0, 1)])
+def test_pairs_may_expire_during_a_reset_to_the_backup(tmp_path, monkeypatch, ttl, code):
+    changes = RawChange(b"a", b"v", 3000), RawChange(b"b", b"v", ttl), RawChange(b"c", b"v")
+    archive, compare = raw_archive(tmp_path, API_V1TTL, *changes), _OverwriteRun._compare_again
+
+    def an_hour_later(*arguments):
+        write(new, API_V1TTL, RawChange(b"b", None))
+        later = SimpleNamespace(time=lambda: time.time() + 3600, monotonic=time.monotonic)
+        monkeypatch.setattr("bkctl.restore.overwrite.run.time", later)
+        return compare(*arguments)
+
+    monkeypatch.setattr(_OverwriteRun, "_compare_again", an_hour_later)
+    with raw_cluster(tmp_path / "new", API_V1TTL) as new:
+        write(new, API_V1TTL, RawChange(b"a", b"v"))  # This one outlives the backup's pair.
+        done = restore(archive, new, tmp_path, "--as-new")
+    assert (done.code, "1 keys still differ" in done.stderr) == (code, bool(code))
 
 
 def test_delete_records_that_would_hide_api_v2_keys_are_refused(tmp_path):
