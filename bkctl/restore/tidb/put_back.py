@@ -333,7 +333,7 @@ def _only(partitions: Sequence[PartitionDefinition]) -> str:
 def _same_value(live: Column, copy: Column) -> str:
     """Return the condition that a column is equal, or NULL, in the live row `l` and the copy's `c`.
 
-    TiDB before 8.5 hashes only on `=`. With `<=>` alone, it would compare all pairs of rows.
+    TiDB before 8.5.1 hashes only on `=`. With `<=>` alone, it would compare all pairs of rows.
     """
     own, other = f"l.{quoted(live.name.text)}", f"c.{quoted(copy.name.text)}"
     if live.has(NOT_NULL) or copy.has(NOT_NULL):
