@@ -135,13 +135,15 @@ contents() {
   esac
 }
 
+digest() { sha256sum 2>/dev/null || shasum -a 256; } # macOS may have only shasum.
+
 # check_files [SHA256:FILE]...: reports the data files that are not as they were exported.
 check_files() {
   local each file
   [ "$mode" = --schema-only ] || for each; do
     file=${each#*:}
     # A load fails without the file, and --check-only does not need it.
-    [ ! -e "$directory/$file" ] || [[ $(sha256sum <"$directory/$file") = "${each%%:*} "* ]] ||
+    [ ! -e "$directory/$file" ] || [[ $(digest <"$directory/$file") = "${each%%:*} "* ]] ||
       differs "$file does not have the SHA-256 with which it was exported. Unless you have edited \
 it, copy or export it again, and reload its table."
   done

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
@@ -314,6 +315,9 @@ def test_an_edited_data_file_is_reported(
     file.write_bytes(original)
     server.clear()
     assert run(recipe(SCRIPT), out, server) == ""
+    if shutil.which("shasum"):
+        missing = "sha256sum() { return 127; }; export -f sha256sum"
+        assert run(f"{missing}; {check}", out, server) == ""
     file.unlink()
     assert run(check, out, server) == ""
 
