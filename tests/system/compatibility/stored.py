@@ -14,8 +14,6 @@ from tests.system.compatibility.make import FOLDER
 
 Pairs = dict[str, str]
 RELEASES = sorted(path.name.removesuffix(".tar.zst") for path in FOLDER.glob("*.tar.zst"))
-# A release that changed no stored format shares the archive of an earlier one.
-SAME_FORMATS = {"d588f2a": "e39df27", "58a6eb0": "e39df27"}
 
 
 class Stored:
@@ -23,7 +21,7 @@ class Stored:
 
     def __init__(self, release: str, folder: Path) -> None:
         self.folder = folder
-        archive = FOLDER / f"{SAME_FORMATS.get(release, release)}.tar.zst"
+        archive = FOLDER / f"{release}.tar.zst"
         with (
             archive.open("rb") as file,
             zstandard.ZstdDecompressor().stream_reader(file) as stream,

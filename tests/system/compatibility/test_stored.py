@@ -83,6 +83,8 @@ def test_a_chain_can_be_extended_and_merged(stored: Stored, chain: Path) -> None
     assert (done.code, done.document["base"]) == (0, "third"), done.stderr
     assert done.document["ranges"]["done"] == done.document["ranges"]["total"]
     assert scanned(chain, "last") == stored.pairs("last")
+    verified = bkctl("verify", "last", "--level", "deep", "--storage", chain)
+    assert verified.code == 0, verified.stdout + verified.stderr
     merged = bkctl("merge", "--name", "merged", "--storage", chain, "--json", "--jobs", 1)
     assert merged.code == 0, merged.stderr
     assert merged.document["merged_from"] == list(ENDS)
