@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: release-check upstream lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture rescue rescue-lock proto clean
+.PHONY: release-check upstream lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture single-file single-file-lock proto clean
 .DEFAULT_GOAL := check
 
 # The tests import a small part of the libraries, which is compiled then.
@@ -158,17 +158,17 @@ picture: $(STAMP)  ## generate docs/progress.svg from the terminal output of a r
 MACHINE ?= x86_64
 # The gzip level. Level 1 builds faster, and gives a larger file.
 LEVEL ?= 6
-RESCUE_VENV := .rescue-venv
+SINGLE_FILE_VENV := .single-file-venv
 
-$(RESCUE_VENV)/.installed: examples/rescue/tools.txt
-	$(PYTHON) -m venv $(RESCUE_VENV)
-	$(RESCUE_VENV)/bin/pip install --quiet --no-compile --requirement $<
+$(SINGLE_FILE_VENV)/.installed: examples/rescue/tools.txt
+	$(PYTHON) -m venv $(SINGLE_FILE_VENV)
+	$(SINGLE_FILE_VENV)/bin/pip install --quiet --no-compile --requirement $<
 	touch $@
 
-rescue: $(RESCUE_VENV)/.installed  ## build dist/bkctl-VERSION-MACHINE, one file with its own Python
-	$(RESCUE_VENV)/bin/python -m examples.rescue.pack --level $(LEVEL) $(MACHINE)
+single-file: $(SINGLE_FILE_VENV)/.installed  ## build dist/bkctl-VERSION-MACHINE, one file with its own Python
+	$(SINGLE_FILE_VENV)/bin/python -m examples.rescue.pack --level $(LEVEL) $(MACHINE)
 
-dist: $(STAMP) rescue  ## build the wheel, the source archive and the single file, and try each
+dist: $(STAMP) single-file  ## build the wheel, the source archive and the single file, and try each
 	$(BIN)/python -m hatchling build
 	sh tests/examples/try_dist.sh "$$($(BIN)/python -m hatchling version)"
 
@@ -176,8 +176,8 @@ dist: $(STAMP) rescue  ## build the wheel, the source archive and the single fil
 release-check: $(STAMP)  ## run all checks of a release (many hours); continues after an interruption
 	$(BIN)/python -m tests.release dist/release
 
-rescue-lock: $(RESCUE_VENV)/.installed  ## pin the newest packages for the single file
-	$(RESCUE_VENV)/bin/python -m examples.rescue.lock
+single-file-lock: $(SINGLE_FILE_VENV)/.installed  ## pin the newest packages for the single file
+	$(SINGLE_FILE_VENV)/bin/python -m examples.rescue.lock
 
 # Generated code supports the protobuf runtime of its own major version and of the next one.
 PROTO_VENV := .proto-venv
@@ -192,4 +192,4 @@ proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
 	rm -rf $(PROTO_VENV)
 
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(RESCUE_VENV) dist mutants .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(PROTO_VENV) $(SINGLE_FILE_VENV) dist mutants .mypy_cache .pytest_cache .ruff_cache .hypothesis

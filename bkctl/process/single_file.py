@@ -1,7 +1,7 @@
 """Describe the single file: one executable with bkctl, all its extras and its own CPython.
 
-`make rescue` writes it as `dist/bkctl-VERSION-MACHINE`. It is a POSIX shell script, followed by a
-compressed archive. The script starts with these lines, in this order:
+`make single-file` writes it as `dist/bkctl-VERSION-MACHINE`. It is a POSIX shell script, followed
+by a compressed archive. The script starts with these lines, in this order:
 
     #!/bin/sh
     # bkctl as a single file
@@ -64,7 +64,7 @@ def read_single_file(path: Path) -> SingleFile:
     except OSError as e:
         raise UsageError(f"cannot read {path}: {os_error_reason(e)}") from None
     if match is None:
-        raise UsageError(f"{path} is not bkctl's single file; build one with `make rescue`")
+        raise UsageError(f"{path} is not bkctl's single file; build one with `make single-file`")
     version, machine, major, minor, size, build = (field.decode() for field in match.groups())
     return SingleFile(path, version, machine, (int(major), int(minor)), int(size), build)
 

@@ -1,4 +1,4 @@
-"""Pin the newest packages that fit the single file (`make rescue-lock`)."""
+"""Pin the newest packages that fit the single file (`make single-file-lock`)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-HEADING = "# Written by `make rescue-lock`."
+HEADING = "# Written by `make single-file-lock`."
 USED = {
     *("python", "bzip2", "libexpat", "libffi", "libgcc", "liblzma"),
     *("libsqlite", "libstdcxx", "libuuid", "libzlib", "openssl"),

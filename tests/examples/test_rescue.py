@@ -36,8 +36,8 @@ def test_the_lock_satisfies_the_project_with_all_extras(machine: str) -> None:
     for wanted in map(Requirement, texts):
         if wanted.name != "bkctl" and (not wanted.marker or wanted.marker.evaluate(environment)):
             version = locked.get(canonicalize_name(wanted.name))
-            assert version, f"{wanted} is missing: run `make rescue-lock`"
-            assert version in wanted.specifier, f"{wanted}: run `make rescue-lock`"
+            assert version, f"{wanted} is missing: run `make single-file-lock`"
+            assert version in wanted.specifier, f"{wanted}: run `make single-file-lock`"
     assert f"Programming Language :: Python :: {pins.PYTHON}" in project["classifiers"]
 
 
@@ -75,7 +75,7 @@ class Built:
 def built(tmp_path_factory: pytest.TempPathFactory) -> Built:
     path = os.environ.get("BKCTL_RESCUE")
     if path is None:
-        pytest.skip("needs `make rescue`, and BKCTL_RESCUE=dist/bkctl-VERSION-MACHINE")
+        pytest.skip("needs `make single-file`, and BKCTL_RESCUE=dist/bkctl-VERSION-MACHINE")
     built = Built((ROOT / path).resolve(), tmp_path_factory.mktemp("single"))
     assert __version__ in built.run(built.path, "--version")
     return built

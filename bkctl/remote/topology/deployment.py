@@ -139,7 +139,7 @@ class _Session:
             if lack := await self._greet("start_copy"):
                 raise UsageError(
                     f"host {self.host}: the single file {self._plan.file.path} is not usable, "
-                    f"because {lack}. Build it again with make rescue"
+                    f"because {lack}. Build it again with make single-file"
                 )
 
     async def _start_installed(self) -> str:

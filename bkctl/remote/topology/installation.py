@@ -87,8 +87,8 @@ class Installer:
         elif file is None:
             problem = (
                 f"this machine has no single file for {machine} to copy there. Build it with "
-                f"make rescue MACHINE={machine}, and put dist/bkctl-{__version__}-{machine} into "
-                f"{search_directories()[0]}"
+                f"make single-file MACHINE={machine}, and put dist/bkctl-{__version__}-{machine} "
+                f"into {search_directories()[0]}"
             )
         elif (glibc := _glibc_version(libc)) is not None and glibc < file.glibc:
             problem = (

@@ -184,10 +184,10 @@ def test_each_architecture_gets_its_own_file(site):
     site.build()
     site.build("aarch64", version="0.1.0")
     site.tool("uname", "echo aarch64")
-    assert "make rescue MACHINE=aarch64" in site.refusal()
+    assert "make single-file MACHINE=aarch64" in site.refusal()
     file = site.build("aarch64")
     file.chmod(0o666)
-    assert "make rescue MACHINE=aarch64" in site.refusal()
+    assert "make single-file MACHINE=aarch64" in site.refusal()
     file.chmod(0o644)
     site.run()
     assert [copy.read_bytes() for copy in site.copies()] == [file.read_bytes()]
