@@ -66,7 +66,7 @@ class Confirmer:
         self._loads: StoreLoads = {}
         self._scan_seconds: float | None = None
         if request.confirms:
-            from bkctl.clients.etcd import is_importing
+            from bkctl.clients.etcd.keys import is_importing
 
             with suppress(ClusterError, UsageError), self._connect() as pd:
                 self._was_importing = is_importing(pd)

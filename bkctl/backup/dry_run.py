@@ -54,7 +54,7 @@ def plan_dry_run(
 
 def _refusals(reading: Reading, read: ReadPlan, pd: str | None, tls: Tls | None) -> Iterator[str]:
     if pd is not None and not reading.scope.has_plain_keys:
-        from bkctl.clients.safe_point import fetch_gc_safe_point  # It loads TLS.
+        from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point  # It loads TLS.
 
         try:
             point = fetch_gc_safe_point(pd, tls, advice="")

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
-from bkctl.clients.locks import LockResolver
+from bkctl.clients.kv.locks import LockResolver
 from bkctl.clients.pacing import Applications, Pacing, StoreLoads, StorePace, Work
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import Services, StoreClient

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec import Struct
 
-from bkctl.clients import routes
-from bkctl.clients.channels import Channels
+from bkctl.clients.connections import routes
+from bkctl.clients.connections.channels import Channels
+from bkctl.clients.health.store_probe import other_store
 from bkctl.clients.messages import read_region
-from bkctl.clients.store_probe import other_store
 from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError

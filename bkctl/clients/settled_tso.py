@@ -15,9 +15,9 @@ from functools import partial
 
 from msgspec import Struct
 
-from bkctl.clients.blocked_stores import describe_blocked, find_blocked
+from bkctl.clients.health.blocked_stores import describe_blocked, find_blocked
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
-from bkctl.clients.store_states import StoreStates, fetch_store_states
+from bkctl.clients.pd_http.store_states import StoreStates, fetch_store_states
 from bkctl.codec.proto import kvrpcpb_pb2, metapb_pb2
 from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import ClusterError, UsageError

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec import Struct
 
-from bkctl.clients.blocked_stores import describe_blocked, is_blocked, note_reached
+from bkctl.clients.health.blocked_stores import describe_blocked, is_blocked, note_reached
 from bkctl.clients.messages import context_of, read_region
 from bkctl.clients.pd import PdClient, StoreInfo, describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError, UnknownRequestError, refusal_of

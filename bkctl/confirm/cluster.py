@@ -9,10 +9,10 @@ from msgspec import Struct
 
 from bkctl.clients.changed_ranges import PacedFinder
 from bkctl.clients.checksum import ASKABLE_KEYS, SCANNABLE_IN_V2, Checksums
-from bkctl.clients.locks import LockResolver
+from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.reading import pages_at, pairs_of
 from bkctl.clients.pacing import Pacing, StoreLoads
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import API_V2, StoreClient
 from bkctl.confirm.queues import MOST_RUNNING
 from bkctl.errors import ClusterError, CorruptionError

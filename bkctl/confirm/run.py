@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.clients.etcd import is_importing
+from bkctl.clients.etcd.keys import is_importing
 from bkctl.clients.pd import PdClient
 from bkctl.confirm.chain import Draft, DraftChain, Piece
 from bkctl.confirm.changes import ChangeQuery, ChangeTotals, share_of_changes

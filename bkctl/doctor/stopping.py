@@ -14,8 +14,8 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.outage import Outage, fetch_outage, find_silent_stores
-from bkctl.clients.store_states import fetch_store_states
+from bkctl.clients.health.outage import Outage, fetch_outage, find_silent_stores
+from bkctl.clients.pd_http.store_states import fetch_store_states
 from bkctl.doctor.diagnosis import Diagnosis
 from bkctl.security import Tls
 

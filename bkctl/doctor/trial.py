@@ -11,7 +11,7 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.outage import Outage
+from bkctl.clients.health.outage import Outage
 from bkctl.errors import (
     AccessError,
     BkctlError,

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.clients.outage import Outage, fetch_outage
+from bkctl.clients.health.outage import Outage, fetch_outage
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
@@ -31,7 +31,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
 
 if TYPE_CHECKING:
-    from bkctl.clients.locks import LockResolver
+    from bkctl.clients.kv.locks import LockResolver
     from bkctl.clients.settled_tso import SettledTso
     from bkctl.security import Tls
 
@@ -178,7 +178,7 @@ class OnlineCluster(Struct, frozen=True):
         PD must confirm it, because they may be copies. If PD is down too, it suffices that this run
         has seen them running.
         """
-        from bkctl.clients.store_states import fetch_store_states
+        from bkctl.clients.pd_http.store_states import fetch_store_states
 
         states = fetch_store_states(self.pd, self.tls)
         if states.started_at is None:
@@ -189,7 +189,7 @@ class OnlineCluster(Struct, frozen=True):
 
     def answers(self) -> bool:
         """Return whether PD answers."""
-        from bkctl.clients.store_states import fetch_store_states
+        from bkctl.clients.pd_http.store_states import fetch_store_states
 
         return fetch_store_states(self.pd, self.tls).started_at is not None
 
@@ -296,7 +296,7 @@ class AskCluster(Struct, frozen=True):
 
     @contextlib.contextmanager
     def _resolver(self) -> Iterator[LockResolver]:
-        from bkctl.clients.locks import LockResolver
+        from bkctl.clients.kv.locks import LockResolver
         from bkctl.clients.pd import PdClient
         from bkctl.clients.tikv import StoreClient
 

@@ -102,7 +102,7 @@ class ClusterProver:
 
         Return None if that fails or is slow. The lookup in the snapshots reports any error.
         """
-        from bkctl.clients.reading import pages_at, pairs_of
+        from bkctl.clients.kv.reading import pages_at, pairs_of
         from bkctl.clients.tikv import StoreClient
         from bkctl.tidb.schema.meta_reader import SchemaReader
 

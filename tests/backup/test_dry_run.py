@@ -58,7 +58,9 @@ def test_the_sizes_are_near_those_of_the_files(sample_store, monkeypatch, most):
 
 
 def test_a_safe_point_that_pd_does_not_have_yet_is_named(collected, monkeypatch):
-    monkeypatch.setattr("bkctl.clients.safe_point.fetch_gc_safe_point", lambda *_, advice: 1)
+    monkeypatch.setattr(
+        "bkctl.clients.pd_http.safe_point.fetch_gc_safe_point", lambda *_, advice: 1
+    )
     early = "--end-ts", "2025-12-31T00:00:00Z"
     done = bkctl("ranges", "--db", collected, "--pd", "127.0.0.1:1", *early)
     assert (done.code, "is later than --end-ts" in done.stderr) == (0, True), done.stderr
@@ -75,7 +77,9 @@ def test_a_failing_disk_does_not_cost_the_plan(collected, monkeypatch, read, opt
             raise StoreReadError("Input/output error")
         return plain(self, family, *bounds)
 
-    monkeypatch.setattr("bkctl.clients.safe_point.fetch_gc_safe_point", lambda *_, advice: 1)
+    monkeypatch.setattr(
+        "bkctl.clients.pd_http.safe_point.fetch_gc_safe_point", lambda *_, advice: 1
+    )
     monkeypatch.setattr(SnapshotInspector, read, failing)
     done = bkctl("ranges", "--db", collected, "--json", *options)
     assert done.code == 0, done.stderr

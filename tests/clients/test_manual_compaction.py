@@ -2,9 +2,9 @@
 
 import pytest
 
-from bkctl.clients import routes
+from bkctl.clients.connections import routes
 from bkctl.clients.flush import flush_store
-from bkctl.clients.importing import Importer
+from bkctl.clients.ingest.importing import Importer
 from bkctl.clients.pd import PdClient
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.clients import schedulers
-from bkctl.clients.keyspace_names import fetch_keyspace_id
 from bkctl.clients.pd import PdClient
-from bkctl.clients.safe_point import fetch_gc_safe_point
+from bkctl.clients.pd_http import schedulers
+from bkctl.clients.pd_http.keyspace_names import fetch_keyspace_id
+from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point
 from bkctl.errors import UsageError
 from bkctl.security import make_tls
 from tests.support.fake_cluster.certificates import make_certificates

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.pd import PdClient
+from bkctl.clients.pd_http.store_states import StoreStates, read_store_states
 from bkctl.clients.settled_tso import take_settled_tso
-from bkctl.clients.store_states import StoreStates, read_store_states
 from bkctl.codec.tso import IN_FLIGHT
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.placement import CLUSTER_ID

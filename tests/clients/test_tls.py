@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.pd import PdClient
-from bkctl.clients.safe_point import fetch_gc_safe_point
+from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point
 from bkctl.errors import UsageError
 from bkctl.security import Tls, make_tls
 from tests.support.console import bkctl

@@ -10,8 +10,8 @@ from unittest import mock
 
 import pytest
 
-from bkctl.clients.outage import Outage, fetch_outage, outage_among
-from bkctl.clients.store_states import StoreStates
+from bkctl.clients.health.outage import Outage, fetch_outage, outage_among
+from bkctl.clients.pd_http.store_states import StoreStates
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.doctor.command_line import backup_arguments, through_pd
 from bkctl.doctor import stopping

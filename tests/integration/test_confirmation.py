@@ -8,9 +8,9 @@ from contextlib import suppress
 import pymysql
 import pytest
 
-from bkctl.clients.etcd import is_importing
+from bkctl.clients.etcd.keys import is_importing
+from bkctl.clients.kv.reading import pages_at, pairs_of
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2 as kv
 from tests.integration.cluster import PANICS, Cluster, Settings

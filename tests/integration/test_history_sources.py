@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
+from bkctl.clients.kv.reading import pages_at, pairs_of
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.tikv import StoreClient
 from bkctl.commands.history.sources import HistorySources, open_history
 from bkctl.errors import GcPassedError

@@ -6,11 +6,11 @@ from contextlib import closing
 
 import pytest
 
+from bkctl.clients.kv.reading import pages_at, pairs_of
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import pages_at, pairs_of
 from bkctl.clients.release import Release, oldest_release
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.store.datadir.store_ident import API_V2
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, run_bkctl

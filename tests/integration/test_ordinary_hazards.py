@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from bkctl.clients.kv.reading import raw_pages
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import raw_pages
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.security import Tls

@@ -9,10 +9,10 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from bkctl.clients.ingest.splitting import split_regions
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
-from bkctl.clients.splitting import split_regions
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.reading import pairs_of, raw_pages
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
-from bkctl.clients.reading import pairs_of, raw_pages
 from bkctl.clients.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, br

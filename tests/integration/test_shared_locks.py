@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from bkctl.clients import locks
-from bkctl.clients.locks import LockResolver
+from bkctl.clients.kv import locks
+from bkctl.clients.kv.locks import LockResolver
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import (

@@ -10,9 +10,9 @@ from contextlib import ExitStack
 
 import pytest
 
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.source.locks import WITHOUT_PD
 from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings

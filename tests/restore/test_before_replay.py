@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from bkctl.clients import blocked_stores
-from bkctl.clients.importing import Importer
+from bkctl.clients.health import blocked_stores
+from bkctl.clients.ingest.importing import Importer
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, DamagedBackupError
 from bkctl.pitr.log.part_index import PartIndex

@@ -22,7 +22,7 @@ def read_keyspaces(setup: BackupSetup, notify: Callable[[str], None]) -> tuple[K
     cluster, ident = setup.request.cluster, setup.stores.ident
     if cluster is None or ident.api_version != API_V2:
         return ()
-    from bkctl.clients.keyspace_names import check_cluster_id, fetch_keyspaces
+    from bkctl.clients.pd_http.keyspace_names import check_cluster_id, fetch_keyspaces
 
     try:
         check_cluster_id(cluster.pd, ident.cluster_id, cluster.tls)

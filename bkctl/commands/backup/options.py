@@ -397,9 +397,9 @@ class BackupOptions(OptionGroup, frozen=True):
         window, cluster = self.window, request.cluster
         if cluster is None or self.raw.raw:
             return request
-        from bkctl.clients.outage import find_silent_stores
+        from bkctl.clients.health.outage import find_silent_stores
+        from bkctl.clients.pd_http.store_states import fetch_store_states
         from bkctl.clients.settled_tso import take_settled_tso
-        from bkctl.clients.store_states import fetch_store_states
 
         outage = None if self.skip_damaged else cluster.outage()
         # PD takes 20 seconds to notice each store that has just been stopped.

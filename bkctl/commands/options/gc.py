@@ -61,7 +61,7 @@ class GarbageCollection(OptionGroup, frozen=True):
             return int(given)
         if cluster is None:
             return None
-        from bkctl.clients.safe_point import fetch_gc_safe_point
+        from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point
 
         return fetch_gc_safe_point(cluster.pd, cluster.tls)
 

@@ -221,7 +221,7 @@ def resolve_keyspace_id(keyspace: str, pd: str | None = None, tls: Tls | None = 
                 f"--keyspace {keyspace!a} is a name, which only PD can resolve; specify "
                 "--pd URL, or the keyspace ID (see pd-ctl keyspace show name NAME)"
             )
-        from bkctl.clients.keyspace_names import fetch_keyspace_id
+        from bkctl.clients.pd_http.keyspace_names import fetch_keyspace_id
 
         return fetch_keyspace_id(pd, keyspace, tls)
     if len(keyspace) > _MAX_DIGITS or not 0 <= int(keyspace) <= MAX_KEYSPACE_ID:

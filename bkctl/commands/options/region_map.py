@@ -116,7 +116,7 @@ def load_region_map(
     if choice == "pd":
         if pd_urls is None:
             raise UsageError("--region-map pd reads the Regions from PD; specify --pd URL")
-        from bkctl.clients.pd_map import fetch_regions
+        from bkctl.clients.pd_http.pd_map import fetch_regions
 
         return RegionMap.build(fetch_regions(pd_urls, tls)), []
     if choice != "store":

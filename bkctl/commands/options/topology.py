@@ -164,7 +164,7 @@ class TopologyOptions(OptionGroup, frozen=True):
         """
         if self.topology is None:
             return None
-        from bkctl.clients.routes import use_alternatives
+        from bkctl.clients.connections.routes import use_alternatives
         from bkctl.remote.topology.executor import RemoteCluster
         from bkctl.remote.topology.login import Login
         from bkctl.remote.topology.selection import select_instances
@@ -198,7 +198,7 @@ def pd_of_topology(
     If the topology's PD does not answer, return no address, so that the stores of a cluster that
     is down can still be read. That causes a warning only if one of them turns out to be running.
     """
-    from bkctl.clients.safe_point import fetch_gc_safe_point
+    from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point
 
     topology = cluster.topology
     tls = with_tiup_certificates(topology, tls)
@@ -235,7 +235,7 @@ def with_tiup_certificates(topology: Topology, tls: TlsOptions) -> TlsOptions:
 
 def _draining_stores(topology: Topology, pd: str | None, tls: TlsOptions) -> frozenset[str] | None:
     """Return the addresses of the scaled-in stores that still have replicas, if PD tells them."""
-    from bkctl.clients.store_states import fetch_store_states
+    from bkctl.clients.pd_http.store_states import fetch_store_states
 
     urls = pd or topology.pd
     if urls is None:

@@ -132,7 +132,7 @@ def _safe_point(given: int | None, pd: str | None, tls: security.Tls | None) -> 
     """Return the GC safe point from --gc-safe-point or PD, or None if it is unknown."""
     if given is not None or pd is None:
         return given
-    from bkctl.clients.safe_point import fetch_gc_safe_point
+    from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point
 
     try:
         return fetch_gc_safe_point(pd, tls)

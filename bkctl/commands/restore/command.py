@@ -181,7 +181,7 @@ def _check_destination(
 
 def _check_stores(into: ClusterRequest) -> None:
     """Warn of blocked stores. Only the first check does, and those of a replay are silent."""
-    from bkctl.clients.blocked_stores import check_stores
+    from bkctl.clients.health.blocked_stores import check_stores
     from bkctl.clients.pd import PdClient
 
     with PdClient(into.pd, into.tls) as pd:

@@ -15,9 +15,9 @@ from itertools import chain, islice
 from pathlib import Path
 
 from bkctl.clients.api_version import api_version_of
-from bkctl.clients.blocked_stores import check_stores
+from bkctl.clients.health.blocked_stores import check_stores
+from bkctl.clients.kv.reading import Pages, Pairs, pairs_of, raw_pages
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import Pages, Pairs, pairs_of, raw_pages
 from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode

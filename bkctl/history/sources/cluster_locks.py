@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from bkctl.clients.locks import LockResolver
+from bkctl.clients.kv.locks import LockResolver
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import KeyIsLockedError

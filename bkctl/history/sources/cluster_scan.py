@@ -15,7 +15,7 @@ from itertools import pairwise
 from operator import attrgetter
 
 from bkctl.clients.changed_ranges import ChangedRange, ChangeFinder
-from bkctl.clients.reading import Page, Pages, last_raw_key, raw_pages
+from bkctl.clients.kv.reading import Page, Pages, last_raw_key, raw_pages
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.history.sources.cluster_locks import ClusterLocks

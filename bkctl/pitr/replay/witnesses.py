@@ -65,10 +65,10 @@ def running_cluster(
     if endpoints is None:
         yield None
         return
-    from bkctl.clients.blocked_stores import check_stores
-    from bkctl.clients.log_task import read_task_ranges
+    from bkctl.clients.etcd.log_task import read_task_ranges
+    from bkctl.clients.health.blocked_stores import check_stores
+    from bkctl.clients.kv.reading import pairs_of, raw_pages
     from bkctl.clients.pd import PdClient
-    from bkctl.clients.reading import pairs_of, raw_pages
     from bkctl.clients.tikv import StoreClient
 
     with PdClient(endpoints, tls) as pd:

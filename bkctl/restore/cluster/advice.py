@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
-from bkctl.clients.store_states import describe_stores
+from bkctl.clients.pd_http.store_states import describe_stores
 from bkctl.errors import ClusterError
 from bkctl.keys import ALL_KEYS
 from bkctl.pitr.replay.backup import NAME_PREFIX as LOG_PREFIX

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from bkctl.clients import leases
+from bkctl.clients.etcd import leases
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
 from bkctl.process.events import Routine

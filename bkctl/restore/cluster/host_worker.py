@@ -12,9 +12,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from bkctl.clients.blocked_stores import Blocked, adopt_blocked
+from bkctl.clients.connections.routes import Alternatives, use_alternatives
+from bkctl.clients.health.blocked_stores import Blocked, adopt_blocked
 from bkctl.clients.pd import PdClient
-from bkctl.clients.routes import Alternatives, use_alternatives
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.process import heartbeat

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
-from bkctl.clients.importing import import_mode
-from bkctl.clients.schedulers import paused_scheduling
+from bkctl.clients.ingest.importing import import_mode
+from bkctl.clients.pd_http.schedulers import paused_scheduling
 from bkctl.clients.tikv import StoreClient
 from bkctl.keys import KeyRange
 from bkctl.process import interrupts

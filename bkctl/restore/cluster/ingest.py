@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.clients.importing import Guard, Importer, SstPart
+from bkctl.clients.ingest.importing import Guard, Importer, SstPart
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE

@@ -12,8 +12,8 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from bkctl.clients.pd import PdClient
+from bkctl.clients.pd_http.safe_point import fetch_gc_services
 from bkctl.clients.release import INGEST_RACE
-from bkctl.clients.safe_point import fetch_gc_services
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import ScanRequest
 from bkctl.errors import UsageError

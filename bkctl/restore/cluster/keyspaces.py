@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from bkctl.clients.keyspace_names import fetch_keyspaces
+from bkctl.clients.pd_http.keyspace_names import fetch_keyspaces
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.keyspace import Keyspace, non_default_keys

@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
-from bkctl.clients.pd_config import PdConfig
+from bkctl.clients.pd_http.pd_config import PdConfig
 from bkctl.clients.release import oldest_version
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet

@@ -13,8 +13,8 @@ from itertools import groupby
 from msgspec import Struct
 
 from bkctl.clients.api_version import api_version_of
+from bkctl.clients.kv.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
 from bkctl.clients.pd import PdClient
-from bkctl.clients.reading import Pages, Pairs, pages_at, pairs_of, raw_pages
 from bkctl.clients.release import Release, oldest_release, unknown_release
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.clients.importing import Guard, unguarded
+from bkctl.clients.ingest.importing import Guard, unguarded
 from bkctl.clients.tikv import StoreClient
 from bkctl.restore.cluster.ingest import Loader, loader_for, throttle
 from bkctl.restore.cluster.preflight import Layout

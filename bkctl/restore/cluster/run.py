@@ -26,14 +26,14 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.blocked_stores import check_stores
-from bkctl.clients.locks import LockResolver
+from bkctl.clients.health.blocked_stores import check_stores
+from bkctl.clients.ingest.splitting import split_and_scatter, split_regions
+from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.transaction import Transaction, write_rollback
 from bkctl.clients.pd import PdClient
-from bkctl.clients.pd_config import PdConfig
-from bkctl.clients.raw_writes import RawChange, write_raw
-from bkctl.clients.splitting import split_and_scatter, split_regions
+from bkctl.clients.pd_http.pd_config import PdConfig
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction, write_rollback
 from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile

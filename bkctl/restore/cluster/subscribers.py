@@ -16,8 +16,8 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec import Struct
 
-from bkctl.clients.etcd import read_pairs
-from bkctl.clients.log_task import read_tasks
+from bkctl.clients.etcd.keys import read_pairs
+from bkctl.clients.etcd.log_task import read_tasks
 from bkctl.clients.pd import PdClient
 from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.rewrite.rename_rules import TableName

@@ -13,10 +13,10 @@ from typing import Protocol, TypeVar
 
 from msgspec import Struct
 
-from bkctl.clients.blocked_stores import known_blocked
-from bkctl.clients.channels import Channels
+from bkctl.clients.connections.channels import Channels
+from bkctl.clients.connections.routes import alternatives
+from bkctl.clients.health.blocked_stores import known_blocked
 from bkctl.clients.pd import PdClient
-from bkctl.clients.routes import alternatives
 from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
 from bkctl.process.capacity import cores, memory
 from bkctl.process.folders import PrivateFolder

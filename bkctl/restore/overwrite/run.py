@@ -23,13 +23,13 @@ from itertools import chain as chained
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.blocked_stores import check_stores
-from bkctl.clients.locks import LockResolver, OpenLock
+from bkctl.clients.health.blocked_stores import check_stores
+from bkctl.clients.ingest.splitting import split_regions
+from bkctl.clients.kv.locks import LockResolver, OpenLock
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
-from bkctl.clients.splitting import split_regions
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.progress import Advance, FileCounter

@@ -16,12 +16,12 @@ from itertools import pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.importing import Guard
-from bkctl.clients.locks import LockResolver
-from bkctl.clients.reading import pages_at, pairs_of
-from bkctl.clients.splitting import split_and_scatter, split_regions
+from bkctl.clients.ingest.importing import Guard
+from bkctl.clients.ingest.splitting import split_and_scatter, split_regions
+from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.reading import pages_at, pairs_of
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.progress import Advance, RangeCounter

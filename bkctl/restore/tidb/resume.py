@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.clients.changed_ranges import ChangeFinder
-from bkctl.clients.locks import LockResolver
-from bkctl.clients.reading import pairs_of, raw_pages
+from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.reading import pairs_of, raw_pages
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import KeyRange, KeySet

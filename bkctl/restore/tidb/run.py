@@ -22,10 +22,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cached_property
 
-from bkctl.clients.blocked_stores import check_stores
+from bkctl.clients.health.blocked_stores import check_stores
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import NO_KEYS
 from bkctl.maintain.fetch.progress import Advance

@@ -21,7 +21,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.reading import pages_at
+from bkctl.clients.kv.reading import pages_at
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.keys import KeyRange, KeySet

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 
-from bkctl.clients.outage import Outage, find_hung_stores, outage_among
+from bkctl.clients.health.outage import Outage, find_hung_stores, outage_among
 from bkctl.keys import KeyRange
 
 if TYPE_CHECKING:

@@ -42,7 +42,7 @@ def record_safe_point(request: SourceRequest, stores: Stores) -> None:
     cluster.seen_running.update(each.ident.store_id for each in stores.sources if each.is_live)
     if not cluster.seen_running:
         return
-    from bkctl.clients.safe_point import fetch_gc_safe_point
+    from bkctl.clients.pd_http.safe_point import fetch_gc_safe_point
 
     try:
         stores.pd_safe_point = fetch_gc_safe_point(cluster.pd, cluster.tls, advice="")

@@ -14,7 +14,7 @@ from bkctl.source.locks import STOP_REMEDY, WITHOUT_PD
 from bkctl.source.plan.absent_stores import absent_stores
 
 if TYPE_CHECKING:
-    from bkctl.clients.outage import Outage
+    from bkctl.clients.health.outage import Outage
     from bkctl.source.model.context import Reading
     from bkctl.source.results import RangeFailure
 

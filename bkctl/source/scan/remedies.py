@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.clients.outage import Outage
+from bkctl.clients.health.outage import Outage
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import MissingValueError
 from bkctl.keys import KeyRange

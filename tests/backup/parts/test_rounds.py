@@ -129,7 +129,9 @@ def test_seal_mentions_gc_if_ranges_of_a_running_cluster_are_missing(
 def test_safe_point_from_pd_is_checked_again_if_gc_is_not_held(
     stores: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.clients.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1)
+    monkeypatch.setattr(
+        "bkctl.clients.pd_http.safe_point.fetch_gc_safe_point", lambda *_: END_TS - 1
+    )
     monkeypatch.setattr("bkctl.clients.settled_tso.take_settled_tso", lambda *_, **__: None)
     monkeypatch.setattr(tidb_safe_point, "stored_safe_point", lambda _: END_TS + 1)
     fleet = Fleet(stores, tmp_path / "repository", allow_minority=True, **ACKED)

@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from bkctl.clients import reading
+from bkctl.clients.kv import reading
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import GcPassedError
 from bkctl.history.model import KeyHistory, Version

@@ -11,12 +11,12 @@ from random import Random
 
 import zstandard
 
+from bkctl.clients.ingest.splitting import split_regions
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.reading import pairs_of, raw_pages
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
-from bkctl.clients.reading import pairs_of, raw_pages
-from bkctl.clients.splitting import split_regions
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.codec.proto import backup_pb2, backup_service_pb2, kvrpcpb_pb2
 from examples.make_store import row_key
 from tests.integration.cluster import Cluster, Settings

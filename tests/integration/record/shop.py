@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 from random import Random
 
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from examples.make_store import row_key
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.programs import Release

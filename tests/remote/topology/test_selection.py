@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.clients import store_states
+from bkctl.clients.pd_http import store_states
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.errors import UsageError

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.clients.importing import Importer
+from bkctl.clients.ingest.importing import Importer
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.maintain.fetch.download import FetchSettings
@@ -186,7 +186,7 @@ def test_a_stopped_store_gets_every_file_when_another_machine_resumes(
             cluster.state.stores[2].state_name = "Disconnected"
         put(*arguments)
 
-    monkeypatch.setattr("bkctl.clients.importing._MODE_TRY_SECONDS", 0.01)
+    monkeypatch.setattr("bkctl.clients.ingest.importing._MODE_TRY_SECONDS", 0.01)
     monkeypatch.setattr(Importer, "put", stop_and_put)
     with Cluster(tmp_path, stores=3) as cluster:
         request = ClusterRequest(

@@ -2,15 +2,15 @@
 
 import pytest
 
-from bkctl.clients.importing import Importer
-from bkctl.clients.locks import LockResolver
+from bkctl.clients.ingest.importing import Importer
+from bkctl.clients.ingest.splitting import split_and_scatter
+from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient, StoreInfo
-from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.release import BACKUP_PANIC
-from bkctl.clients.splitting import split_and_scatter
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.keys import ALL_KEYS

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.clients import importing
+from bkctl.clients.ingest import importing
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.process import heartbeat

@@ -6,9 +6,9 @@ import shutil
 
 import pytest
 
-from bkctl.clients.keyspace_names import fetch_keyspaces
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
+from bkctl.clients.pd_http.keyspace_names import fetch_keyspaces
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import encode_ts

@@ -8,7 +8,7 @@ import random
 import weakref
 from pathlib import Path
 
-from bkctl.clients.importing import Importer
+from bkctl.clients.ingest.importing import Importer
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches

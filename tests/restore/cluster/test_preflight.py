@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2

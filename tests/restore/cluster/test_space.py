@@ -5,7 +5,7 @@ from collections import defaultdict
 import pytest
 
 from bkctl.clients.pd import PdClient
-from bkctl.clients.store_states import read_size
+from bkctl.clients.pd_http.store_states import read_size
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.request import ClusterRequest

@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster import run

@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from bkctl.clients.checksum import Checksums
+from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
-from bkctl.clients.raw_writes import RawChange, write_raw
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.preflight import Reader

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.clients.transaction import Transaction
 from bkctl.errors import CancelledError
 from bkctl.restore.overwrite import run as as_new
 from bkctl.restore.overwrite.schema_match import OverwriteScope

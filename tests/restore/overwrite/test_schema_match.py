@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.clients.transaction import Transaction
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.tidb.tablecodec import TablePart
 from tests.restore.overwrite.test_run import put_back, write
 from tests.support.br.archives import BrArchive, schema

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.clients.importing import Importer
+from bkctl.clients.ingest.importing import Importer
 from bkctl.errors import ClusterError
 from tests.restore.tidb.test_resume import Site, running
 from tests.restore.tidb.test_run import Made

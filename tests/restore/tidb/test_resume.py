@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.clients.importing import Importer
+from bkctl.clients.ingest.importing import Importer
 from bkctl.errors import ClusterError
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from tests.restore.tidb.test_run import Made

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from bkctl.clients.transaction import Transaction
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.errors import ClusterError, UsageError
 from bkctl.restore.tidb import complete_tables, load_methods
 from bkctl.restore.tidb import load as insert

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.clients import locks
+from bkctl.clients.kv import locks
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.source.locks import AskCluster, OnlineCluster, Timeout, resolve_locks

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from bkctl.clients.outage import Outage
+from bkctl.clients.health.outage import Outage
 from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.lock import LOCK_REMEDY
 from bkctl.source.locks import STOP_REMEDY, WITHOUT_PD, OnlineCluster

@@ -10,8 +10,9 @@ import struct
 import pytest
 
 from bkctl.backup import pipeline
-from bkctl.clients import pd_server, settled_tso
+from bkctl.clients import settled_tso
 from bkctl.clients.pd import PdClient
+from bkctl.clients.pd_http import pd_server
 from bkctl.errors import ClusterError
 from bkctl.source import gc_hold, locks
 from bkctl.source.plan import pd_safe_point

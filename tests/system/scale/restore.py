@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
-from bkctl.clients.splitting import keys_per_scattered_region
+from bkctl.clients.ingest.splitting import keys_per_scattered_region
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
 from bkctl.process.pool import Emitted, JobDone

@@ -1,0 +1,1 @@
+"""Choose the addresses of servers, and open gRPC channels to them."""

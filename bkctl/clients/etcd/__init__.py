@@ -1,0 +1,1 @@
+"""Keys and leases of the etcd in PD."""

@@ -1,0 +1,1 @@
+"""Find the stores and Regions that cannot serve."""

@@ -1,0 +1,1 @@
+"""Split Regions, and ingest SST files into them."""

@@ -1,0 +1,1 @@
+"""Read and write keys and resolve locks, as TiKV's clients do."""

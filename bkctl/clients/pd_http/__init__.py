@@ -1,0 +1,1 @@
+"""Requests to PD's HTTP API."""
