@@ -58,12 +58,11 @@ from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_l
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
 from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.gc_check import GcCheck, check_gc, has_accepted_gc
+from bkctl.source.interface import allow_omission, has_unreadable_keys, scan_plan
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import CLOCK_IS_BEHIND, is_refused, later_commit_notes
-from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
-from bkctl.source.planning import CheckedPlan, may_have_schemas, require_right_mode
 from bkctl.source.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
@@ -71,6 +70,7 @@ from bkctl.source.recovery_point import (
     with_store_states,
 )
 from bkctl.source.results import RunResult
+from bkctl.source.steps import CheckedPlan, may_have_schemas, require_right_mode
 from bkctl.source.stores import Attempts, StoreSource, caching_logs, opened_stores
 from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import DeniedError, Storage

@@ -16,8 +16,8 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.gc_check import check_snapshot_safe_point
+from bkctl.source.interface import scan_plan
 from bkctl.source.model.context import ReadPlan, RunContext
-from bkctl.source.planned import scan_plan
 from bkctl.source.recovery_point import with_recovery_points
 from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource, opened_stores

@@ -27,6 +27,7 @@ from bkctl.raft.stores import Stores
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.consumer import Consumer
 from bkctl.source.gc_check import check_gc, latest_pairs
+from bkctl.source.interface import allow_omission, has_unreadable_keys, scan_plan
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.replica_check import ReplicaCheck
@@ -39,10 +40,9 @@ from bkctl.source.outcome import (
     published_exit_code,
     refusal_outcome,
 )
-from bkctl.source.planned import allow_omission, has_unreadable_keys, scan_plan
-from bkctl.source.planning import has_table_keys, may_have_schemas_in, outage_of_stores
 from bkctl.source.replica_comparison import after_comparison, compare_replicas
 from bkctl.source.results import LOCKED, RunResult
+from bkctl.source.steps import has_table_keys, may_have_schemas_in, outage_of_stores
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader

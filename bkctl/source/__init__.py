@@ -5,7 +5,7 @@ A command needs these modules:
     model       the request, and the values that the steps pass on
     workers     starts the worker processes
     stores      opens stores, and plans their key ranges; `chain` does that for backups
-    planned     scans a plan
+    interface   scans a plan
     consumer    receives the records in the workers, unless they become a backup
     results     the files and failures of a scan
 

@@ -45,7 +45,7 @@ _WRITE, _DEFAULT = "write", "default"
 
 
 class PlannedChain(Struct, frozen=True, dict=True):
-    """A backup chain with the key ranges to read (`bkctl.source.planned.PlannedSource`).
+    """A backup chain with the key ranges to read (`bkctl.source.interface.PlannedSource`).
 
     - `excerpts`: finds the files of each job.
     - `files`: the chain's files, from which sizes are estimated.

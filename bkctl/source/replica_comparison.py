@@ -34,7 +34,7 @@ from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.replicas.replica_sets import ReplicaSet, replica_sets
 from bkctl.source.replicas.snapshots import RangeComparison, SnapshotComparison
-from bkctl.source.scan.renewal import STALLED, Renewals
+from bkctl.source.scan.retry.released_files import STALLED, Renewals
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from bkctl.errors import ReaderLostError
 from bkctl.source.dispatch.retry_gate import RetryGate
 from bkctl.source.plan.open_stores import can_repair
-from bkctl.source.scan.remedies import cluster_asker, open_gate, retry_locked
-from bkctl.source.scan.renewal import (
+from bkctl.source.scan.retry.by_cause import cluster_asker, open_gate, retry_locked
+from bkctl.source.scan.retry.released_files import (
     STALLED,
     Renewals,
     UnprotectedError,

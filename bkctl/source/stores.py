@@ -31,7 +31,7 @@ from bkctl.source.plan.damaged_store import find_corruption_losses
 from bkctl.source.plan.open_stores import RenewableStores, open_request
 from bkctl.source.plan.proof_scope import UnaskedKeysError, require_asked
 from bkctl.source.plan.replan import plan_and_check
-from bkctl.source.scan.renewal import (
+from bkctl.source.scan.retry.released_files import (
     STALLED,
     Renewals,
     UnprotectedError,

@@ -20,7 +20,7 @@ from bkctl.doctor.restart import PdAccess
 from bkctl.doctor.trial import Trial
 from bkctl.keys import ALL_KEYS
 from bkctl.source.locks import OnlineCluster, Timeout
-from bkctl.source.scan.remedies import _LockWait
+from bkctl.source.scan.retry.by_cause import _LockWait
 from examples.make_store import make_store
 from examples.real_cluster import REAL, extract
 from tests.support.console import bkctl, process

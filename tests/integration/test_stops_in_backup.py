@@ -26,7 +26,7 @@ _STEPS = (
     "bkctl.source.prover.ClusterProver._ask",
     "bkctl.source.plan.open_stores.record_safe_point",
     "bkctl.backup.pipeline.run_plan",
-    "bkctl.source.scan.remedies.retry_locked",
+    "bkctl.source.scan.retry.by_cause.retry_locked",
     "bkctl.backup.pipeline.confirm",
     "bkctl.backup.pipeline.publish",
 )

@@ -16,7 +16,7 @@ from bkctl.regions import pd
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.source.plan import replan
-from bkctl.source.scan.rescan import pieces_of
+from bkctl.source.scan.retry.new_snapshots import pieces_of
 from tests.clients.fake_pd import FakePd, answering, fake_pd
 from tests.cluster.commands import Split
 from tests.cluster.stores import write_rocksdb

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from bkctl.source.scan import remedies
+from bkctl.source.scan.retry import by_cause as remedies
 from examples.tikv_store import TikvStore, _Change, _versioned_key
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack

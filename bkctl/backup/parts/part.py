@@ -52,16 +52,6 @@ from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import later_commit_notes
-from bkctl.source.planning import (
-    CheckedPlan,
-    Cover,
-    Regions,
-    chosen_notes,
-    has_table_keys,
-    limited_to,
-    plan_regions,
-    require_right_mode,
-)
 from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.retries import (
@@ -73,6 +63,16 @@ from bkctl.source.retries import (
     open_gate,
     require_gc_held,
     retry_locked,
+)
+from bkctl.source.steps import (
+    CheckedPlan,
+    Cover,
+    Regions,
+    chosen_notes,
+    has_table_keys,
+    limited_to,
+    plan_regions,
+    require_right_mode,
 )
 from bkctl.source.stores import StoreSource
 from bkctl.source.workers import Executor, backup_workers

@@ -56,7 +56,8 @@ from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.outcome import uncovered_to_errors
-from bkctl.source.planning import (
+from bkctl.source.prover import describe_proved
+from bkctl.source.steps import (
     UNCHANGED,
     Cover,
     Regions,
@@ -69,7 +70,6 @@ from bkctl.source.planning import (
     plan_regions,
     since_base,
 )
-from bkctl.source.prover import describe_proved
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.table_filter import TableFilter

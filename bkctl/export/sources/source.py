@@ -12,9 +12,9 @@ from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas
 from bkctl.export.model.tables import ExportedTables, chosen_tables, databases_of, pairs_as_table
 from bkctl.regions.spans import Span
+from bkctl.source.interface import PlannedSource
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
-from bkctl.source.planned import PlannedSource
 from bkctl.source.results import RunResult
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 

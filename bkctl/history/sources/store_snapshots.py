@@ -13,12 +13,12 @@ from bkctl.errors import BkctlError, CorruptionError, RangesFailedError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.plan import BackupRange
+from bkctl.source.interface import scan_plan
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.scope import Scope
-from bkctl.source.planned import scan_plan
-from bkctl.source.planning import Sizes, plan_changes
 from bkctl.source.results import RunResult
+from bkctl.source.steps import Sizes, plan_changes
 from bkctl.source.stores import StoreSource
 
 # These limit the temporary files that wait to be read.

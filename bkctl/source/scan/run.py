@@ -16,13 +16,13 @@ from bkctl.source.model.context import Reading, ReadPlan, RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.plan.damaged_store import hide
 from bkctl.source.results import RunResult
-from bkctl.source.scan.omission import omit_unreadable_keys
-from bkctl.source.scan.other_replicas import other_replicas
 from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
-from bkctl.source.scan.remedies import remedies_for
-from bkctl.source.scan.renewal import released_before
-from bkctl.source.scan.rescan import Rescan, minority_keys
-from bkctl.source.scan.retry import retry_failures
+from bkctl.source.scan.retry.by_cause import remedies_for
+from bkctl.source.scan.retry.loop import retry_failures
+from bkctl.source.scan.retry.new_snapshots import Rescan, minority_keys
+from bkctl.source.scan.retry.omission import omit_unreadable_keys
+from bkctl.source.scan.retry.other_replicas import other_replicas
+from bkctl.source.scan.retry.released_files import released_before
 from bkctl.source.scan.snapshots import build_task, prepare_lock_resolution, scan_once
 from bkctl.source.worker.messages import ScanTask
 

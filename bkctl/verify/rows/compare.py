@@ -25,7 +25,7 @@ from bkctl.verify.rows.report import (
 from bkctl.verify.rows.scans import read_keys
 
 if TYPE_CHECKING:
-    from bkctl.source.planned import PlannedSource
+    from bkctl.source.interface import PlannedSource
     from bkctl.source.results import RunResult
     from bkctl.verify.rows.tables import CheckedIndex, CheckedTable, CheckedTables
 

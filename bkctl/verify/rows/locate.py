@@ -18,7 +18,7 @@ from bkctl.verify.rows.scans import Scan, read_keys
 from bkctl.verify.rows.sketch import Sketch
 
 if TYPE_CHECKING:
-    from bkctl.source.planned import PlannedSource
+    from bkctl.source.interface import PlannedSource
 
 MOST_LOCATED = 50
 """The number of indexes that get examples."""

@@ -20,8 +20,8 @@ from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verify.rows.task import RowCheckPass
 
 if TYPE_CHECKING:
+    from bkctl.source.interface import PlannedSource
     from bkctl.source.model.context import RunContext
-    from bkctl.source.planned import PlannedSource
     from bkctl.source.results import RunResult
     from bkctl.verify.rows.tables import CheckedTables
 

@@ -20,7 +20,7 @@ from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, LowSpaceE
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.events import Routine
 from bkctl.source.gc_check import check_gc
-from bkctl.source.planned import PlannedStores, allow_omission
+from bkctl.source.interface import PlannedStores, allow_omission
 from bkctl.source.results import LOCKED
 from bkctl.source.retries import ReaderLostError
 from bkctl.source.stores import opened_stores
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
     from bkctl.source.model.request import SourceRequest
-    from bkctl.source.planning import CheckedPlan
     from bkctl.source.results import RunResult
+    from bkctl.source.steps import CheckedPlan
     from bkctl.source.stores import StoreSource
 
 _META_KEYS = KeyRange(SCHEMAS, SCHEMAS_END)

@@ -17,7 +17,7 @@ from bkctl.mvcc.scan import changed_files
 from bkctl.mvcc.scan.changed_scan import ChainRead
 from bkctl.repository.catalog import cache
 from bkctl.repository.read import file_index
-from bkctl.source.scan.rescan import Rescan
+from bkctl.source.scan.retry.new_snapshots import Rescan
 from bkctl.source.worker.messages import ScanTask
 from bkctl.storage.base import UnavailableError
 from bkctl.storage.local import LocalStorage

@@ -23,8 +23,8 @@ from bkctl.remote.dask.remote import RemoteSource
 from bkctl.source import locks as lock_retry
 from bkctl.source import stores as opening
 from bkctl.source.results import RangeFailure
-from bkctl.source.scan import rescan
-from bkctl.source.scan.some_stores import renumbered
+from bkctl.source.scan.retry import new_snapshots as rescan
+from bkctl.source.scan.retry.some_stores import renumbered
 from tests.cluster import commands
 from tests.cluster.stores import FAMILIES
 from tests.remote.topology.test_executor import run

@@ -27,17 +27,17 @@ from bkctl.source.plan.open_stores import RenewableStores
 from bkctl.source.plan.replan import plan_and_check
 from bkctl.source.plan.tidb_safe_point import check_snapshot_safe_point
 from bkctl.source.results import RangeFailure, RunResult
-from bkctl.source.scan.other_replicas import other_replicas
 from bkctl.source.scan.range_sizes import balance_ranges, size_estimator, with_file_sections
-from bkctl.source.scan.renewal import released_before, require_gc_held
-from bkctl.source.scan.retry import retry_failures
+from bkctl.source.scan.retry.loop import retry_failures
+from bkctl.source.scan.retry.other_replicas import other_replicas
+from bkctl.source.scan.retry.released_files import released_before, require_gc_held
+from bkctl.source.scan.retry.some_stores import open_for_retry, renumbered
 from bkctl.source.scan.snapshots import (
     bypassed_transactions,
     prepare_lock_resolution,
     scan_once,
     within,
 )
-from bkctl.source.scan.some_stores import open_for_retry, renumbered
 from bkctl.source.worker.messages import ScanTask
 
 _LOST = (

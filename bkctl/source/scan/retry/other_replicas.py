@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from bkctl.keys import KeySet
 from bkctl.source.locks import Again
 from bkctl.source.results import RangeFailure, RunResult
-from bkctl.source.scan.retry import Remedy, ranges_of
+from bkctl.source.scan.retry.loop import Remedy, ranges_of
 
 
 def other_replicas(current: Sequence[KeySet], again: Again) -> list[Remedy]:

@@ -22,9 +22,10 @@ from bkctl.source import stores as opening
 from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.needed_files import UnfinishedRanges
 from bkctl.source.results import RangeFailure, RunResult
-from bkctl.source.scan import rescan, run
-from bkctl.source.scan.renewal import NewSnapshots, Renewals
-from bkctl.source.scan.retry import retry_failures
+from bkctl.source.scan import run
+from bkctl.source.scan.retry import new_snapshots as rescan
+from bkctl.source.scan.retry.loop import retry_failures
+from bkctl.source.scan.retry.released_files import NewSnapshots, Renewals
 from bkctl.store.datadir.released_files import mark_released, mark_stopped
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.snapshot.space_guard import ReleaseCause, SpaceGuard

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 from bkctl.regions.plan import BackupRange
 from bkctl.source.dispatch.split_ranges import Sizes
 from bkctl.source.model.context import StoreReads
-from bkctl.source.scan.omission import allow_omission, has_unreadable_keys
+from bkctl.source.scan.retry.omission import allow_omission, has_unreadable_keys
 from bkctl.source.scan.run import scan_plan
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot.probe_process import SnapshotInspector

@@ -17,7 +17,7 @@ from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.gc_passed import has_accepted_gc
 from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.results import RangeFailure, RunResult
-from bkctl.source.scan.retry import ranges_of
+from bkctl.source.scan.retry.loop import ranges_of
 from bkctl.store.snapshot.space_guard import Needs
 
 if TYPE_CHECKING:

@@ -31,10 +31,10 @@ from bkctl.source.plan.absent_stores import find_outage
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.scan.lock_advice import with_advice
-from bkctl.source.scan.renewal import NewSnapshots, Renewals
-from bkctl.source.scan.rescan import Rescan
-from bkctl.source.scan.retry import Remedy, ranges_of
-from bkctl.source.scan.some_stores import stores_of
+from bkctl.source.scan.retry.loop import Remedy, ranges_of
+from bkctl.source.scan.retry.new_snapshots import Rescan
+from bkctl.source.scan.retry.released_files import NewSnapshots, Renewals
+from bkctl.source.scan.retry.some_stores import stores_of
 
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore

@@ -12,7 +12,7 @@ from rocksdict import Options, Rdict
 from bkctl.codec.varint import encode_uvarint
 from bkctl.mvcc.check import known_keys
 from bkctl.mvcc.format.keys import versioned_key
-from bkctl.source.scan import omission
+from bkctl.source.scan.retry import omission
 from tests.support import real_stores
 from tests.support.console import bkctl
 

@@ -15,7 +15,7 @@ from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.plan.absent_stores import find_outage
 from bkctl.source.plan.damaged_store import hide
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.scan.retry import ranges_of, retry_failures
+from bkctl.source.scan.retry.loop import ranges_of, retry_failures
 from bkctl.source.scan.snapshots import scan_once
 from bkctl.source.worker.messages import ScanTask
 
