@@ -138,7 +138,7 @@ _MODULES = {
     "copy": "bkctl.commands.repo.copy",
     "delete": "bkctl.commands.repo.delete",
     "doctor": "bkctl.commands.doctor.command",
-    "export": "bkctl.commands.restore.export",
+    "export": "bkctl.commands.export.command",
     "get": "bkctl.commands.query.get",
     "list": "bkctl.commands.query.list",
     "merge": "bkctl.commands.repo.merge",
@@ -155,7 +155,7 @@ _MODULES = {
     "tso": "bkctl.commands.query.tso",
     "undo": "bkctl.commands.history.undo",
     "unpin": "bkctl.commands.repo.unpin",
-    "verify": "bkctl.commands.repo.verify",
+    "verify": "bkctl.commands.verify.command",
 }
 """The module that implements each command. `COMMANDS` has the first line of its help."""
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.commands.restore import export as command
+from bkctl.commands.export import command
 from bkctl.repository.locking.owner import this_process
 from tests.export.exported import QUIET, export, tables_in
 from tests.export.killed import export_until

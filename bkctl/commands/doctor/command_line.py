@@ -15,6 +15,7 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.backup.options import BackupOptions, LockOptions
+from bkctl.commands.export.options import ExportOptions
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import UNUSABLE, settings_for, typed_config
 from bkctl.commands.options.raw_kv import RawOfVersion
@@ -22,7 +23,6 @@ from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
 from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.restore.export_options import ExportOptions
 from bkctl.process.surroundings import working_directory
 
 if TYPE_CHECKING:

@@ -1,1 +1,1 @@
-"""The commands that get data out of backups: restore and export."""
+"""The command that restores backups."""

@@ -17,7 +17,7 @@ from bkctl.errors import NoSuchTableError, UsageError
 from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
-    from bkctl.commands.restore.export_options import ExportOptions
+    from bkctl.commands.export.options import ExportOptions
     from bkctl.commands.restore.options import RestoreOptions
 
 

@@ -20,8 +20,8 @@ from bkctl.commands.options.topology import (
     pd_of_topology,
     remote_workers,
 )
-from bkctl.commands.repo.verify_options import VerifyOptions
 from bkctl.commands.runtime.backup_hosts import backup_hosts, forget_stores, typed_cluster
+from bkctl.commands.verify.options import VerifyOptions
 from bkctl.errors import UsageError
 from bkctl.store.datadir.priority import Priority
 

@@ -19,9 +19,9 @@ from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:
+    from bkctl.commands.export.options import ExportOptions
     from bkctl.commands.options.raw_kv import RawOfVersion
     from bkctl.commands.options.store import SourceAccess
-    from bkctl.commands.restore.export_options import ExportOptions
     from bkctl.commands.runtime.signals import Stop
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination

@@ -17,12 +17,12 @@ from bkctl.commands.options.region_map import naming_region_map
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.topology import AGAINST_CLUSTER
 from bkctl.commands.parsing.sizes_durations import naming_option
-from bkctl.commands.repo.verify_options import VerifyOptions
-from bkctl.commands.repo.verify_stores import ComparedStores, compared_stores
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
+from bkctl.commands.verify.options import VerifyOptions
+from bkctl.commands.verify.stores import ComparedStores, compared_stores
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Doubt
 from bkctl.remote.read_place import ReadPlace
@@ -305,7 +305,7 @@ class _Run:
         `compare`, if set, compares a log backup with later backups or stores. An error ends the run
         only if there is nothing else to verify (`is_alone`).
         """
-        from bkctl.commands.repo.verify_log import spec_within
+        from bkctl.commands.verify.log import spec_within
 
         def check(name: str, listener: Listener) -> Verification:
             found = verifier.verify(name, listener)
@@ -349,7 +349,7 @@ class _Run:
         against: Against | None,
     ) -> _Compare:
         """Return a function that compares a log backup with the backups `names` and the stores."""
-        from bkctl.commands.repo.verify_log import with_comparisons
+        from bkctl.commands.verify.log import with_comparisons
         from bkctl.verify.log_comparison import LogRequest
 
         replicas = next((each.replicas for each in reversed(self._found) if each.replicas), None)
@@ -403,7 +403,7 @@ class _Run:
     ) -> Verification:
         if self._options.level is not Level.ROWS or found.level is Level.SHA256 or found.log_range:
             return found
-        from bkctl.commands.repo.verify_rows import with_row_check
+        from bkctl.commands.verify.rows import with_row_check
 
         started = time.monotonic()
         found = with_row_check(

@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING
 import typer
 from msgspec.structs import replace
 
+from bkctl.commands.export.options import ExportOptions, check_source_options, reads_stores
+from bkctl.commands.export.schemas import read_schemas
+from bkctl.commands.export.sources import (
+    open_chain_contents,
+    open_store_contents,
+    stores_to_read,
+    with_running_cluster,
+)
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import notify, required
 from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology, remote_workers
 from bkctl.commands.parsing.storage_url import parse_storage_option
-from bkctl.commands.restore.export_options import ExportOptions, check_source_options, reads_stores
-from bkctl.commands.restore.export_schemas import read_schemas
-from bkctl.commands.restore.export_sources import (
-    open_chain_contents,
-    open_store_contents,
-    stores_to_read,
-    with_running_cluster,
-)
 from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
