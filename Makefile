@@ -118,6 +118,7 @@ types: $(STAMP)
 
 imports: $(STAMP)
 	$(BIN)/lint-imports
+	$(BIN)/python -m tests.static.imports
 
 BASELINE := dist/refscan
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import gc
 import os
+import pkgutil
 import shutil
 import signal
+import sys
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from functools import cache, partial
@@ -31,6 +33,7 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.ui.terminal import table_names
 from examples.make_store import Made, make_store, region_map_of
+from tests import support
 from tests.support import forked
 from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
@@ -45,6 +48,10 @@ if TYPE_CHECKING:
     from tests.storage.clouds import Endpoints
 
 __all__ = ["one_process", "pytest_xdist_make_scheduler"]
+
+# Failed assertions in the shared code show their values too.
+_SUPPORT = (f"tests.support.{each.name}" for each in pkgutil.iter_modules(support.__path__))
+pytest.register_assert_rewrite(*(name for name in _SUPPORT if name not in sys.modules))
 
 SAMPLE_ROWS = 200
 SAMPLE_SEED = 7

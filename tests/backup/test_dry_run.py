@@ -5,8 +5,8 @@ import pytest
 from bkctl.errors import StoreReadError
 from bkctl.store.snapshot.probe_process import SnapshotInspector
 from examples.tikv_store import TikvStore
-from tests.export.sources.test_from_stores import REGIONS
 from tests.support.console import bkctl
+from tests.support.export.store_data import REGIONS
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 

@@ -19,6 +19,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.write.writer import Compression
 from examples.tikv_store import TikvStore
+from tests.support.backup.store_copies import copy
 from tests.support.backup_model import History
 from tests.support.forked import started
 from tests.support.generated_stores import generated_stores
@@ -39,16 +40,6 @@ USUAL = (
     *(("mvcc-short", "lz4", 2), ("mvcc-short", "none", 1)),
     *(("mvcc-long", "zstd", 2), ("mvcc-long", "snappy", 1)),
 )
-
-
-def copy(name: str, tmp_path: Path) -> Path:
-    stores = generated_stores()
-    target = tmp_path / name
-    shutil.copytree(stores / name, target)
-    for path in (target, *target.iterdir()):
-        path.chmod(0o755 if path.is_dir() else 0o644)
-    shutil.copy(stores / f"{name}.regions.json", tmp_path)
-    return target
 
 
 def assert_exact(report: Report, line: OracleLine) -> None:
@@ -297,7 +288,7 @@ def test_start_ts_after_end_ts_is_rejected(tmp_path: Path) -> None:
 
 
 def test_store_is_not_modified(tmp_path: Path) -> None:
-    from tests.store.test_open_store import listing
+    from tests.support.store.files import listing
 
     store = copy("mvcc-long", tmp_path)
     before = listing(store)

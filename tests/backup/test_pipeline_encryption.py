@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.codec.cipher import KEY_SIZES, Cipher
+from bkctl.codec.cipher import Cipher
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange
 from bkctl.maintain.merge.merge import MergeRequest, merge
@@ -23,15 +23,12 @@ from bkctl.verify.level import Level
 from bkctl.verify.result import Verification
 from bkctl.verify.verifier import Verifier
 from examples.tikv_store import TikvStore
+from tests.support.backup.keys import KEY, KEYS, OTHER
 from tests.support.console import bkctl
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import OracleLine, read_oracle
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, files_of, request, whole
-
-KEYS = {method: Cipher(method, bytes(range(size))) for method, size in KEY_SIZES.items()}
-KEY = KEYS["aes256-ctr"]
-OTHER = Cipher("aes256-ctr", bytes(32))
 
 
 def verify(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from examples.tikv_store import TikvStore
-from tests.regions.test_plan import TIKV_CASES, TIKV_REGIONS
+from tests.support.regions.tikv_cases import TIKV_CASES, TIKV_REGIONS
 from tests.support.take_backup import backup, files_of
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.store.at_rest import encrypt_store
 from tests.support.console import Outcome, bkctl
 from tests.support.crashed_stores import Log, made, region, write
-from tests.system.test_repository_health import Site
+from tests.support.system.repositories import Site
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from tests.support.console import bkctl
-from tests.system.real_tikv.test_lost_primary import sst_files
+from tests.support.system.sst_files import sst_files
 from tests.tidb.made import MadeTidb, meta_key
 from tests.tidb.stores import START_TS, opened, pairs_of
 

@@ -18,7 +18,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.sealed_claim import open_claim, run_id_in, seal_claim
 from bkctl.storage.url import open_storage, parse_storage
 from tests.support.console import bkctl
-from tests.system.test_sources_and_commands import with_raft_log
+from tests.support.system.raft_logs import with_raft_log
 from tests.tidb.stores import opened
 
 CIPHER, OTHER = Cipher("aes256-ctr", b"1" * 32), Cipher("aes256-ctr", b"2" * 32)

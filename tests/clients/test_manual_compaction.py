@@ -10,12 +10,12 @@ from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
 from bkctl.store.datadir.owner import Owner
-from tests.source.test_prover import PAIRS, back_up, notes_of, put
 from tests.support.closed_ports import closed_port
 from tests.support.console import process
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.read_back import pairs_in
 from tests.support.fake_cluster.records import encode_key
+from tests.support.source.running_stores import PAIRS, back_up, notes_of, put
 from tests.support.ssh_hosts import SshHosts
 from tests.support.subprocess_runs import beside
 

@@ -10,7 +10,7 @@ from rocksdict import Options, Rdict
 
 from bkctl.codec.crc32c import masked_crc32c
 from bkctl.codec.log import Beginning, beginning
-from tests.store.format.test_manifest import make_store, manifest_of
+from tests.support.store.manifests import make_store, manifest_of
 
 
 def record(kind: int, payload: bytes, number: bytes = b"") -> bytes:

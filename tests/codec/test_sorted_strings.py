@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from bkctl.codec.sorted_strings import common_with_previous, search, stable_order
 from bkctl.codec.strings import ByteStrings
-from tests.sst.read.test_batch_decoder import prefix
 from tests.support.soak import rounds
+from tests.support.sst.blocks import prefix
 
 # Zeros at their ends, and bytes that are negative where they are taken for signed ones.
 strings = st.lists(st.sampled_from([0, 1, 255]), max_size=4).map(bytes)

@@ -19,8 +19,8 @@ from bkctl.bench.stores import END_TS, KINDS
 from bkctl.bench.table import BEGIN, END, markdown
 from examples.make_store import make_store as make_sample
 from tests.bench.peers import StubBkctl, write_directory_peers, write_refscan, write_script
-from tests.bench.test_results import FINDINGS
 from tests.conftest import SampleStore
+from tests.support.bench.results import FINDINGS
 from tests.support.console import Outcome, bkctl
 from tests.support.oracles import bench_tool
 from tests.support.soak import some

@@ -3,10 +3,10 @@
 import json
 import random
 
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
 from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.records import parse_write
+from tests.support.source.running_stores import write_raft_logs
 from tests.tidb.made import MadeTidb, index, number, row_key
 
 NAMES = "orders", "items", "users"

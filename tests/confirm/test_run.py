@@ -1,12 +1,12 @@
 """A backup compares itself with TiKV's checksums, without harm to the cluster or to itself."""
 
-import json
 from itertools import count
 
 import pytest
 
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from tests.confirm.shop import BOUNDS, Shop
+from tests.support.confirm.nights import night
 from tests.support.fake_cluster import serving
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change
@@ -18,27 +18,10 @@ from tests.tidb.made import WRITE_REORG, index, index_key, number, row_key
 
 pytestmark = pytest.mark.thorough
 
-QUICK = """
-from bkctl.__main__ import main
-from bkctl.backup.parts import register, run_round
-from bkctl.clients import checksum
-from bkctl.confirm import cluster, run
-checksum._RETRY_SECONDS, checksum._SHUNNED_SECONDS, cluster._CORE_SHARE = 0.5, 1, 0
-register.CLOCK_SKEW_MS = run_round.CLOCK_SKEW_MS = 0
-"""
 AS_IF_LARGE = "from bkctl.confirm import sample\nrun._LEAST_BYTES, sample.PLACES = 1, 4"
 LATER = "import time\ntime.time = lambda now=time.time: now() + 60"
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
 ROW = row_key(102, number(1000))
-
-
-def night(shop, *options, code=0, patch=""):
-    """Take a backup, and return its confirmation and its messages."""
-    shop.cluster.state.checksum_requests.clear()
-    done = beside(*shop.backup_words(*options), script=f"{QUICK}{patch}\nmain()")
-    report = json.loads(done.stdout)
-    assert (done.returncode, report["status"]) == (code, "ok"), done.stderr
-    return report.get("confirmation"), done.stderr
 
 
 def asked(shop):

@@ -8,10 +8,10 @@ from bkctl.confirm import chain
 from bkctl.confirm.sample import Sample
 from bkctl.storage.cloud.reader import Budget, CloudReader
 from bkctl.storage.local import LocalStorage
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.soak import IS_SOAK
+from tests.support.source.running_stores import write_raft_logs
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 

@@ -14,7 +14,7 @@ import pytest
 from examples.rescue.pins import EXTRAS
 from tests.conftest import SampleStore
 from tests.examples.packaged import there_and_back
-from tests.examples.test_nightly import load_yaml
+from tests.support.examples.yaml_files import load_yaml
 from tests.support.oracles import ROOT
 
 IMAGE = ROOT / "examples" / "image"

@@ -21,6 +21,7 @@ from bkctl.ui.metrics.task_metrics import FINDINGS, TASK_FAMILIES
 from examples.tikv_store import TikvStore
 from tests.conftest import SampleStore
 from tests.support.console import NO_HOME
+from tests.support.examples.yaml_files import load_yaml
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR
 from tests.support.fake_cluster.records import Lock
@@ -41,11 +42,6 @@ def tool(name: str, package: str) -> str:
     if found is None:
         pytest.skip(f"{name} is not installed (Debian's {package})")
     return found
-
-
-def load_yaml(path: Path) -> list[Any]:
-    yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
-    return list(yaml.safe_load_all(path.read_text()))
 
 
 def run(*command: object, **settings: Any) -> subprocess.CompletedProcess[str]:

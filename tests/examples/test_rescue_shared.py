@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from tests.examples.test_rescue_header import Host
+from tests.support.examples.single_file import Host
 
 
 def test_a_host_does_not_remove_what_another_host_is_unpacking(tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import pytest
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
-from tests.source.plan.test_damaged_store import sst_files
 from tests.support.soak import some
+from tests.support.source.sst_files import sst_files
 from tests.tidb.made import MadeTidb, number, partitioned, row_key
 from tests.tidb.stores import START_TS
 

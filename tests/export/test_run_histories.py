@@ -11,8 +11,8 @@ from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_at, tables_in
 from tests.support.soak import rounds
 from tests.support.take_backup import backup
+from tests.support.tidb.schema_histories import Life
 from tests.tidb.made import MadeTidb, number, row_key
-from tests.tidb.schema.test_meta_reader_histories import Life
 from tests.tidb.stores import START_TS
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]

@@ -23,8 +23,8 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.pitr.log import part_reader, sorting
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.tablecodec import META, TablePart
-from tests.history.sources.test_repository import backup, from_log
 from tests.support.br.log_writer import LogWriter
+from tests.support.history.repositories import backup, from_log
 from tests.tidb.made import number, row_key, row_v2, table_info
 
 pytestmark = pytest.mark.thorough

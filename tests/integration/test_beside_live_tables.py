@@ -1,6 +1,5 @@
 """Restores of single tables leave the live ones intact, and restores around DDL do not surprise."""
 
-import json
 import re
 import threading
 from contextlib import suppress
@@ -9,40 +8,14 @@ import pymysql
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.tools import bkctl, run_bkctl
+from tests.integration.tools import bkctl
 from tests.support.console import bkctl as bkctl_here
+from tests.support.integration.table_restores import back_up, cluster, restore, restore_options, sql
+
+__all__ = ["cluster", "sql"]
+
 
 pytestmark = pytest.mark.cluster
-
-
-@pytest.fixture(scope="module")
-def cluster(release, tmp_path_factory):
-    with Cluster(tmp_path_factory.mktemp("live"), release, Settings()) as cluster:
-        cluster.start()
-        yield cluster
-
-
-@pytest.fixture
-def sql(cluster):
-    with cluster.sql() as sql:
-        sql.run("DROP DATABASE IF EXISTS shop")
-        sql.run("CREATE DATABASE shop")
-        sql.run("USE shop")
-        yield sql
-
-
-def back_up(cluster, repository, *options):
-    bkctl("backup", *cluster.db_options, "--pd", cluster.pd, "--storage", repository, *options)
-
-
-def restore_options(cluster, repository, table):
-    target = "--pd", cluster.pd, "--tidb", cluster.tidb
-    return "restore", "--storage", repository, *target, "--filter", f"shop.{table}", "--json"
-
-
-def restore(cluster, repository, table, *options, code=0):
-    done = run_bkctl(*restore_options(cluster, repository, table), *options, exit_code=code)
-    return json.loads(done.stdout), done.stderr
 
 
 def create_orders(sql, id_column="BIGINT AUTO_INCREMENT", action="", options=""):

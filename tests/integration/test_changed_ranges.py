@@ -13,10 +13,10 @@ from bkctl.history.changes import expect_rows, select_tables
 from bkctl.history.schemas import physical_tables
 from bkctl.history.sources.cluster import cluster_history
 from bkctl.tidb.tablecodec import TablePart
-from tests.history.sources.test_cluster_scan import written
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import compact
 from tests.integration.tools import bkctl
+from tests.support.history.cluster_writes import written
 
 pytestmark = pytest.mark.cluster
 

@@ -4,8 +4,8 @@ import pytest
 
 from tests.integration import workload
 from tests.integration.company_network import CONTROL, NETWORKS, Site, SiteCluster
-from tests.integration.test_tutorial import ControlMachine
 from tests.integration.tools import rows_in
+from tests.support.integration.control_machine import ControlMachine
 from tests.support.web_proxy import PASSWORD
 
 pytestmark = pytest.mark.cluster

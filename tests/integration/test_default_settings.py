@@ -17,9 +17,10 @@ from tests.integration import uneven_workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
 from tests.integration.maintenance import collect_garbage, compact, flush
-from tests.integration.test_tutorial import ControlMachine
 from tests.integration.uneven_workload import LARGE_MAILS, SIZE, SMALL_MAILS
 from tests.support.br.table_rules import TablesArchive
+from tests.support.integration.checksums import checksums
+from tests.support.integration.control_machine import ControlMachine
 from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster
@@ -74,14 +75,6 @@ def user(release, tmp_path_factory):
 def change(user):
     with user.cluster.sql() as sql:
         uneven_workload.change(sql)
-
-
-def checksums(cluster, *names):
-    """Return TiKV's checksum, number of pairs and size of the tables (all by default)."""
-    with cluster.sql() as sql:
-        tables = ", ".join(f"shop.{name}" for name in names or sql.table_names())
-        rows = sql.run(f"ADMIN CHECKSUM TABLE {tables}")
-    return {name.decode(): tuple(map(int, figures)) for _, name, *figures in rows}
 
 
 def run_cron_lines(user):

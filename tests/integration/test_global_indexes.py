@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.integration.test_beside_live_tables import back_up, cluster, restore, sql
 from tests.integration.tools import br, run_bkctl
+from tests.support.integration.table_restores import back_up, cluster, restore, sql
 
 __all__ = ["cluster", "sql"]
 pytestmark = pytest.mark.cluster

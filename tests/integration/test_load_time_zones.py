@@ -6,8 +6,8 @@ import subprocess
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.test_beside_live_tables import back_up
 from tests.integration.tools import bkctl
+from tests.support.integration.table_restores import back_up
 
 pytestmark = pytest.mark.cluster
 

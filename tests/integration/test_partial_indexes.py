@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from bkctl.tidb.schema.repair_statements import duplicates_query
 from bkctl.tidb.schema.table_info import read_model
-from tests.integration.test_beside_live_tables import back_up, cluster, restore, sql
-from tests.integration.test_log_gaps import Site
-from tests.integration.test_undo_script import commit, run_file
 from tests.integration.tools import bkctl, br, run_bkctl
+from tests.support.integration.logged_cluster import Site
+from tests.support.integration.sql_scripts import commit, run_file
+from tests.support.integration.table_restores import back_up, cluster, restore, sql
 
 __all__ = ["cluster", "sql"]
 pytestmark = pytest.mark.cluster

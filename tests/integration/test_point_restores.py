@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.test_log_gaps import Site
 from tests.integration.tools import bkctl, br, rows_in, run_bkctl
+from tests.support.integration.logged_cluster import Site
 
 pytestmark = pytest.mark.cluster
 

@@ -4,12 +4,11 @@ import random
 
 import pytest
 
-from bkctl.clients.kv.raw_writes import RawChange, write_raw
-from bkctl.clients.kv.reading import pairs_of, raw_pages
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, br
+from tests.support.integration.raw_pairs import contents, write
 
 pytestmark = pytest.mark.cluster
 
@@ -29,14 +28,6 @@ def client(cluster):
         client = StoreClient(pd, is_raw=True)
         yield client
         clear(client)
-
-
-def write(client, changes):
-    write_raw(client, "default", [RawChange(*change) for change in sorted(changes.items())])
-
-
-def contents(client):
-    return dict(pairs_of(raw_pages(client, "default", b"", b"")))
 
 
 def clear(client):

@@ -12,8 +12,8 @@ from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.faults import move_leaders, needs_firewall, regions_of, watch
-from tests.integration.test_rawkv import contents, write
 from tests.integration.tools import bkctl, run_bkctl
+from tests.support.integration.raw_pairs import contents, write
 
 pytestmark = [pytest.mark.cluster, needs_firewall]
 

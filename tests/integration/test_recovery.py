@@ -11,17 +11,14 @@ import pytest
 
 from bkctl.tidb.rewrite import id_mapping
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.test_beside_live_tables import back_up, restore, restore_options, sql
 from tests.integration.tools import bkctl, run_bkctl
 from tests.support.console import bkctl as bkctl_here
+from tests.support.integration.partitioning import BY_RANGE
+from tests.support.integration.table_restores import back_up, restore, restore_options, sql
 
 __all__ = ["sql"]
 pytestmark = pytest.mark.cluster
 attempt = partial(run_bkctl, exit_code=None)
-BY_RANGE = (
-    "PARTITION BY RANGE (day) (PARTITION p0 VALUES LESS THAN (1), "
-    "PARTITION p1 VALUES LESS THAN (2), PARTITION p2 VALUES LESS THAN (3))"
-)
 BY_LIST = "PARTITION BY LIST (day) (PARTITION p0 VALUES IN (0, 2), PARTITION p1 VALUES IN (1))"
 
 

@@ -1,13 +1,10 @@
 """The printed SQL is safe to run by hand, and an undo recognizes the writes of an earlier one."""
 
-import json
-import shutil
-import subprocess
-
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
 from tests.support.console import bkctl
+from tests.support.integration.sql_scripts import commit, run_file
 
 pytestmark = pytest.mark.cluster
 
@@ -30,24 +27,12 @@ def sql(cluster):
         session.run("DROP DATABASE script")
 
 
-def commit(sql, statement):
-    sql.run(statement)
-    return json.loads(sql.run("SELECT @@tidb_last_txn_info")[0][0])["start_ts"]
-
-
 def rows(sql):
     return [tuple(map(int, row)) for row in sql.run("SELECT * FROM t ORDER BY id")]
 
 
 def undo(cluster, txn, *options):
     return bkctl("undo", "--pd", cluster.pd, "--filter", "script.*", "--txn", txn, *options)
-
-
-def run_file(cluster, text, *options, user="root"):
-    client = shutil.which("mysql") or shutil.which("mariadb") or pytest.skip("no MySQL client")
-    host, port = cluster.tidb.split(":")
-    command = [client, "--no-defaults", "-h", host, "-P", port, "-u", user, *options]
-    return subprocess.run(command, input=text, text=True, capture_output=True, check=False)
 
 
 @pytest.mark.parametrize("options", [(), ("--force",)])

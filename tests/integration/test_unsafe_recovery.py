@@ -14,9 +14,9 @@ import pytest
 
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
-from tests.integration.test_default_settings import checksums
-from tests.integration.test_tutorial import ControlMachine
 from tests.integration.tools import assert_backup_equals, exported_rows
+from tests.support.integration.checksums import checksums
+from tests.support.integration.control_machine import ControlMachine
 from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster

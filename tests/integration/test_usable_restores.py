@@ -16,7 +16,7 @@ import pytest
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
 from tests.integration.sql import assert_same_rows
-from tests.integration.test_tutorial import ControlMachine
+from tests.support.integration.control_machine import ControlMachine
 from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster

@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from tests.integration.test_beside_live_tables import back_up, cluster, restore, sql
-from tests.integration.test_recovery import BY_RANGE
 from tests.integration.tools import bkctl, run_bkctl
+from tests.support.integration.partitioning import BY_RANGE
+from tests.support.integration.table_restores import back_up, cluster, restore, sql
 
 __all__ = ["cluster", "sql"]
 pytestmark = pytest.mark.cluster

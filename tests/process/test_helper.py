@@ -3,42 +3,17 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from bkctl.errors import CancelledError, CorruptionError
 from bkctl.process import helper
 from bkctl.process.helper import Helper, HelperDiedError
-
-
-class Handler:
-    """A subprocess request handler that answers, fails, hangs or kills itself on request."""
-
-    def __call__(self, request: Any) -> Iterator[Any]:
-        if request == "pid":
-            yield os.getpid()
-        elif request == "damaged":
-            yield 1
-            raise CorruptionError("f.sst: is damaged")
-        elif request == "starve a thread":
-            threading.Thread(target=self._starve).start()
-            signal.pause()
-        elif request == "hang":
-            signal.pause()
-        elif isinstance(request, int):
-            yield from range(request)
-        else:
-            os.kill(os.getpid(), getattr(signal, request))
-
-    def _starve(self) -> None:
-        raise MemoryError
+from tests.support.process.handlers import Handler
 
 
 @pytest.fixture
@@ -70,7 +45,7 @@ def test_a_process_exits_if_a_thread_runs_out_of_memory(asked: Helper) -> None:
 _WITH_SPARES = """
 import multiprocessing, threading
 from bkctl.process.helper import Helper, spare_helpers
-from tests.process.test_helper import Handler
+from tests.support.process.handlers import Handler
 
 joined = threading.Thread()
 joined.start()

@@ -6,7 +6,7 @@ import pytest
 
 from bkctl.raft.histories import Disk, Histories, RivalHistoriesError
 from bkctl.store.datadir.store_ident import StoreIdent
-from tests.raft.test_replica_choice import replica_status
+from tests.support.raft.choices import replica_status
 
 
 def region(number, epoch, voters, *, learners=(), keys=(b"", b""), index=20, peers=None, **facts):

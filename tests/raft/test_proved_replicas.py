@@ -6,7 +6,7 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.raft.raft_apply.proved import mark_proved
 from bkctl.raft.replica_choice import Choice, ReplicaCandidate, accept_proved
 from bkctl.store.datadir.proof import Proof, RegionTarget
-from tests.raft.test_replica_choice import choose_of, chosen, replica_status
+from tests.support.raft.choices import choose_of, chosen, replica_status
 
 PROOF = Proof(
     7,

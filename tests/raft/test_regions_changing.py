@@ -21,8 +21,8 @@ from tests.clients.fake_pd import FakePd, answering, fake_pd
 from tests.cluster.commands import Split
 from tests.cluster.stores import write_rocksdb
 from tests.cluster.writes import KEYS
-from tests.raft.test_replica_selection import BEHIND, VOTERS, left_of, region_of
 from tests.support.console import Outcome, bkctl
+from tests.support.raft.replicas import BEHIND, VOTERS, left_of, region_of
 
 pytestmark = pytest.mark.usefixtures("at_once")
 

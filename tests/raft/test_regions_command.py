@@ -11,9 +11,9 @@ from bkctl.codec.memcomparable import decode
 from tests.cluster.commands import Peer, Split
 from tests.cluster.stores import Left, elect, write_rocksdb
 from tests.cluster.writes import KEYS
-from tests.raft.test_replica_selection import BEHIND, VOTERS, left_of, promote, region_of
-from tests.raft.test_replica_selection_simulated import play
 from tests.support.console import Outcome, bkctl
+from tests.support.raft.replicas import BEHIND, VOTERS, left_of, promote, region_of
+from tests.support.raft.rounds import play
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import some
 

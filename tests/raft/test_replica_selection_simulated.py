@@ -8,7 +8,6 @@ from __future__ import annotations
 import shutil
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -20,10 +19,10 @@ from bkctl.regions.region_map import whole_key_space
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.judge import Taken, judge
-from tests.cluster.simulator import Cluster
-from tests.cluster.stores import FAMILIES, Left, elect, lose_power, write_rocksdb
-from tests.source.model.test_key_coverage import held, restored
+from tests.cluster.stores import FAMILIES, elect, write_rocksdb
+from tests.support.raft.rounds import Round, play
 from tests.support.soak import rounds
+from tests.support.source.coverage import held, restored
 from tests.support.take_backup import backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
@@ -32,28 +31,6 @@ ROUNDS = rounds(48, soak=2000)
 PARTS = 6
 
 _Records = dict[tuple[str, bytes], bytes]
-
-
-@dataclass(frozen=True, slots=True)
-class Round:
-    """A simulated cluster after a power failure, and those of its stores that are available."""
-
-    cluster: Cluster
-    lefts: list[Left]
-
-
-def play(seed: int, folder: Path) -> Round:
-    """Simulate a random cluster history that ends in a power failure."""
-    cluster = Cluster(seed)
-    rng = cluster.rng
-    cluster.run(rng.randint(200, 1000))
-    lost = rng.choice((0, 0, 0, 1, 1, 1, 1, 2, 2, 3))
-    count = max(1, len(cluster.stores) - lost)
-    numbers = sorted(rng.sample(sorted(cluster.stores), count))
-    return Round(
-        cluster,
-        [lose_power(cluster.stores[number], folder / str(number), rng) for number in numbers],
-    )
 
 
 def taken_of(regions: ClusterRegions, views: Sequence[_Records]) -> list[Taken]:

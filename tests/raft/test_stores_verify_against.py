@@ -20,8 +20,8 @@ from bkctl.verify.level import Level
 from bkctl.verify.result import Verification
 from bkctl.verify.verifier import Verifier
 from tests.cluster.stores import write_rocksdb
-from tests.raft.test_replica_selection_simulated import play
 from tests.support.console import Outcome, bkctl
+from tests.support.raft.rounds import play
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup

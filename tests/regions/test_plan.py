@@ -9,25 +9,7 @@ from bkctl.regions.plan import BackupRange, RegionWalker, make_plan, to_raw_key
 from bkctl.regions.region import Peer, Region
 from bkctl.regions.region_map import RegionMap, is_before_end, whole_key_space
 from tests.regions.maps import ON_STORE_1, ON_STORE_4, REGION_LISTS, region, txn_region
-
-TIKV_REGIONS = [(b"", b"1"), (b"1", b"2"), (b"3", b"4"), (b"7", b"9"), (b"9", b"")]
-TIKV_CASES: list[tuple[bytes, bytes, list[tuple[bytes, bytes]]]] = [
-    (b"", b"1", [(b"", b"1")]),
-    (b"", b"2", [(b"", b"1"), (b"1", b"2")]),
-    (b"1", b"2", [(b"1", b"2")]),
-    (b"1", b"3", [(b"1", b"2")]),
-    (b"1", b"4", [(b"1", b"2"), (b"3", b"4")]),
-    (b"4", b"6", []),
-    (b"4", b"5", []),
-    (b"2", b"7", [(b"3", b"4")]),
-    (b"7", b"8", [(b"7", b"8")]),
-    (b"3", b"", [(b"3", b"4"), (b"7", b"9"), (b"9", b"")]),
-    (b"5", b"", [(b"7", b"9"), (b"9", b"")]),
-    (b"7", b"", [(b"7", b"9"), (b"9", b"")]),
-    (b"8", b"91", [(b"8", b"9"), (b"9", b"91")]),
-    (b"8", b"", [(b"8", b"9"), (b"9", b"")]),
-    (b"", b"", TIKV_REGIONS),
-]
+from tests.support.regions.tikv_cases import TIKV_CASES, TIKV_REGIONS
 
 
 def tikv_map(is_raw: bool) -> RegionMap:

@@ -19,9 +19,9 @@ from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.read.reader import SstReader
 from examples.tikv_store import TikvStore
-from tests.source.test_prover import write_raft_logs
 from tests.support.fake_cluster import data
 from tests.support.fake_cluster.records import Write, versioned
+from tests.support.source.running_stores import write_raft_logs
 from tests.tidb.made import MadeTidb, number, row_key, row_v2
 
 REGIONS_PER_TABLE, _FIRST_ID = 5, 101

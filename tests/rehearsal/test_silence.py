@@ -14,9 +14,9 @@ from bkctl.storage.local import LocalStorage
 from examples.make_store import make_store
 from examples.tikv_store import CLUSTER_ID
 from tests.rehearsal.steps import ROOT, cron_lines
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl, process
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.source.running_stores import write_raft_logs
 from tests.support.ssh_hosts import SshHosts
 
 pytestmark = pytest.mark.thorough

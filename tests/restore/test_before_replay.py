@@ -13,12 +13,12 @@ from bkctl.pitr.replay.range_passes import RangePasses
 from examples.make_store import END_TS, MID_TS
 from examples.make_store import row_key as sample_key
 from tests.restore.into_cluster import restore
-from tests.restore.tidb.test_resume import ORDERS, made, site
 from tests.support.br.log_writer import LogWriter
 from tests.support.closed_ports import closed_port
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
+from tests.support.restore.interruptions import ORDERS, made, site
 from tests.tidb.made import number, row_key, row_v2
 
 __all__ = ["made", "site"]

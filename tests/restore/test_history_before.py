@@ -10,10 +10,10 @@ from bkctl.tidb.schema.restore_marks import (
     mark_range,
     parse_marks,
 )
-from tests.restore.tidb.test_run import Made, in_use, restore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
+from tests.support.restore.tables import Made, in_use, restore
 from tests.support.take_backup import backup
 from tests.tidb.made import number, row_key, row_v2
 from tests.tidb.stores import opened

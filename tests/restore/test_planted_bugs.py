@@ -15,20 +15,15 @@ from bkctl.tidb.rewrite import id_mapping
 from bkctl.tidb.rewrite.rewrite_rows import RowIds
 from examples.make_store import END_TS, MID_TS
 from tests.restore.into_cluster import restore
-from tests.restore.tidb.test_run import in_use, made
-from tests.restore.tidb.test_run import restore as restore_tables
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change, StoreData
+from tests.support.restore.bugs import plant
+from tests.support.restore.tables import in_use, made
+from tests.support.restore.tables import restore as restore_tables
 from tests.tidb.made import row_v2
 
 __all__ = ["made"]
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
-
-
-def plant(monkeypatch, owner, name, spoil):
-    """Pass each result of a function through `spoil`."""
-    plain = getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *a, **k: spoil(plain(*a, **k)))
 
 
 def without_last_range(files):

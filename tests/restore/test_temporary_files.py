@@ -23,7 +23,6 @@ from bkctl.sst.format.footer import is_magic
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage, parse_storage
 from bkctl.storage.wrapping import WrappedStorage
-from tests.pitr.replay.test_gaps import END_TS, FULL, PLAIN, Scene, entry
 from tests.storage.clouds import Endpoints, url_of
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key as logged_key
@@ -32,6 +31,7 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.inline_execution import inline
+from tests.support.pitr.scenes import END_TS, FULL, PLAIN, Scene, entry
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import Json, number, row_key
 from tests.tidb.stores import opened

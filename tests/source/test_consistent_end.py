@@ -6,9 +6,9 @@ import shutil
 import pytest
 
 from bkctl.codec.tso import IN_FLIGHT, compose
-from tests.source.test_prover import write_raft_logs
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.read_back import pairs_in
+from tests.support.source.running_stores import write_raft_logs
 from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough

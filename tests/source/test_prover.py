@@ -6,8 +6,6 @@ from contextlib import closing, suppress
 
 import pytest
 
-from bkctl.codec.proto import raft_serverpb_pb2
-from tests.raft.raft_log.writer import Batch, FileWriter
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change, StoreData
 from tests.support.fake_cluster.debugging import DebugService
@@ -16,17 +14,18 @@ from tests.support.fake_cluster.read_back import pairs_in
 from tests.support.fake_cluster.records import Lock, encode_key, versioned
 from tests.support.fake_cluster.serving import TikvService
 from tests.support.fake_cluster.state import apply_record
+from tests.support.source.running_stores import (
+    PAIRS,
+    back_up,
+    notes_of,
+    put,
+    run,
+    write_raft_logs,
+)
 from tests.support.ssh_hosts import SshHosts
 from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough
-
-WITHOUT_PAUSES = """
-from bkctl.__main__ import main
-from bkctl.clients import region_targets
-region_targets._PAUSES = (0, 0)
-"""
-PAIRS = {b"a": b"1", b"h": b"1", b"q": b"1", b"x": b"1"}
 
 
 @pytest.fixture
@@ -35,41 +34,6 @@ def cluster(tmp_path):
         for key, value in PAIRS.items():
             put(cluster, key, value)
         yield cluster
-
-
-def put(cluster, key, value):
-    cluster.commit(key, cluster.now(), commit_ts := cluster.now(), value)
-    return commit_ts
-
-
-def write_raft_logs(cluster):
-    """Give each store a Raft log that ends at its applied indexes."""
-    for store in cluster.state.stores.values():
-        batch = Batch()
-        for key, value in store.data.scan("raft", b"\1\2", b"\1\3"):
-            index = raft_serverpb_pb2.RaftApplyState.FromString(value).applied_index
-            state = raft_serverpb_pb2.RaftLocalState(last_index=index)
-            state.hard_state.term, state.hard_state.commit = 5, index
-            batch.put(int.from_bytes(key[2:10], "big"), b"R", state.SerializeToString())
-        (folder := store.data.path / "raft-engine").mkdir(exist_ok=True)
-        FileWriter(folder, 1).add(batch).write()
-
-
-def run(cluster, *words, stores=(1, 2, 3), patch=""):
-    write_raft_logs(cluster)
-    dbs = [word for each in stores for word in ("--db", cluster.store_path(each))]
-    how = "--pd", cluster.pd_address, "--priority", "normal", "--json"
-    jobs = () if words[0] == "changes" else ("--jobs", 1)
-    return beside(*words, *dbs, *how, *jobs, script=f"{WITHOUT_PAUSES}{patch}\nmain()")
-
-
-def back_up(cluster, *options, **how):
-    return run(cluster, "backup", "--storage", cluster.store_path(1).parent / "r", *options, **how)
-
-
-def notes_of(done):
-    assert done.returncode == 0, done.stderr
-    return "\n".join(json.loads(done.stdout)["notes"])
 
 
 def test_one_proved_store_is_enough(cluster, tmp_path):

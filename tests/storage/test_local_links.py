@@ -10,7 +10,7 @@ import pytest
 from bkctl.storage.base import DeniedError
 from bkctl.storage.local import LocalStorage
 from examples.tikv_store import TikvStore
-from tests.backup.incremental.test_base_selection_older_copy import put
+from tests.support.backup.store_writes import put
 from tests.support.console import bkctl
 
 pytestmark = pytest.mark.usefixtures("one_process")

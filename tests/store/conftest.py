@@ -16,7 +16,7 @@ from bkctl.store.datadir import memfd as memory
 from tests.store.encrypted import (
     fill,
 )
-from tests.store.test_open_store import WRITER
+from tests.support.store.files import WRITER
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import hashlib
 import os
 import shutil
 import signal
@@ -17,54 +16,9 @@ from rocksdict import Options, Rdict
 
 from bkctl.errors import CorruptionError, SourceError, TempSpaceError
 from bkctl.process.folders import remove_leftovers
-from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
-from tests.store.format.test_manifest import make_store, manifest_of
-
-WRITER = """
-import sys
-from rocksdict import AccessType, Options, Rdict
-options = Options(raw_mode=True)
-options.create_if_missing(True)
-options.create_missing_column_families(True)
-families = {name: Options(raw_mode=True) for name in ("lock", "write", "raft")}
-db = Rdict(sys.argv[1], options, column_families=families, access_type=AccessType.read_write())
-write = db.get_column_family("write")
-for i in range(1000):
-    write[b"z%06d" % i] = b"v" * 50
-write.flush()
-for i in range(1000, 3000):
-    write[b"z%06d" % i] = b"v" * 50
-lock = db.get_column_family("lock")
-lock[b"zlock"] = b"x"
-print("ready", flush=True)
-sys.stdin.read()
-"""
-
-
-def listing(folder: Path) -> list[tuple[str, int, int, int, str]]:
-    return sorted(
-        (
-            str(path.relative_to(folder)),
-            path.stat().st_size,
-            path.stat().st_mtime_ns,
-            path.stat().st_ctime_ns,
-            hashlib.sha256(path.read_bytes()).hexdigest(),
-        )
-        for path in folder.rglob("*")
-        if path.is_file()
-    )
-
-
-def count(source: Source, family: str = "write") -> int:
-    database = Database(source.db_dir, source.path)
-    try:
-        scan, found = database.scan(family, b"z", b"{"), 0
-        while records := scan.take(1024):
-            found += len(records)
-        return found
-    finally:
-        database.close()
+from tests.support.store.files import WRITER, count, largest_sst, listing
+from tests.support.store.manifests import make_store, manifest_of
 
 
 @pytest.fixture
@@ -142,10 +96,6 @@ def damage(path: Path) -> None:
     middle = len(content) // 2
     content[middle : middle + 64] = bytes(byte ^ 0xFF for byte in content[middle : middle + 64])
     path.write_bytes(content)
-
-
-def largest_sst(store: Path) -> Path:
-    return max(store.glob("*.sst"), key=lambda path: path.stat().st_size)
 
 
 def test_a_corrupt_block_is_an_error_that_names_the_file(tmp_path: Path) -> None:
@@ -243,7 +193,7 @@ def read_as_another_user(folder: Path) -> None:
         "import ctypes, multiprocessing.popen_fork, os\n"
         "from pathlib import Path\n"
         "from bkctl.store.open_store import Source, SourceOptions\n"
-        "from tests.store.test_open_store import count\n"
+        "from tests.support.store.files import count\n"
         "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
         # A program that the user starts is dumpable; one that became the user is not.
         "ctypes.CDLL(None).prctl(4, 1)\n"
@@ -260,7 +210,7 @@ def test_a_read_only_mount(tmp_path: Path) -> None:
     code = (
         "from pathlib import Path\n"
         "from bkctl.store.open_store import Source, SourceOptions\n"
-        "from tests.store.test_open_store import count\n"
+        "from tests.support.store.files import count\n"
         f"with Source(SourceOptions(Path({str(store)!r}))) as s:\n"
         "    print(count(s))\n"
     )

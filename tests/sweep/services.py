@@ -173,7 +173,7 @@ class RunningCluster(_FakeCluster):
     """A cluster whose one store has the scenario's data."""
 
     def reset(self):
-        from tests.source.test_prover import write_raft_logs
+        from tests.support.source.running_stores import write_raft_logs
 
         if self.cluster is None:
             shutil.copytree("store/db", "live/store-1")

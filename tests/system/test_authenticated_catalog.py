@@ -16,7 +16,7 @@ from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
 from tests.support.earlier_format import without_hmac
-from tests.system.test_repository_health import Site
+from tests.support.system.repositories import Site
 
 pytestmark = pytest.mark.usefixtures("one_process")
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "11" * 16

@@ -26,8 +26,8 @@ from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.leaks import DATABASE, INDEX, TABLE, VALUE, leaks_in, needles
+from tests.support.system.raft_logs import with_raft_log
 from tests.system.killed_command import run_until
-from tests.system.test_sources_and_commands import with_raft_log
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import Json, eb, index, index_key, number, row_key, row_v2
 from tests.tidb.stores import START_TS, opened

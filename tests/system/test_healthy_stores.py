@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from bkctl.source.scan.retry import by_cause as remedies
+from bkctl.source.scan.retry import by_cause
 from examples.tikv_store import TikvStore, _Change, _versioned_key
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
@@ -78,7 +78,7 @@ def test_a_backup_waits_for_the_cleanup_of_a_dropped_table(tmp_path, monkeypatch
             store._write(_Change("write", _versioned_key(b"dropped", 11), None))
 
     monkeypatch.setattr("bkctl.store.snapshot.snapshot.is_open", lambda path: True)
-    monkeypatch.setattr(remedies, "pause_for", pause)
+    monkeypatch.setattr(by_cause, "pause_for", pause)
     with TikvStore(tmp_path / "db") as store:
         for key in b"dropped", b"kept":
             store.must_prewrite_put(key, bytes(300), key, 10)

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import metapb_pb2
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.placement import PlacementService
 from tests.support.recovered_disks import region, write_disk
+from tests.support.source.running_stores import write_raft_logs
 from tests.support.ssh_hosts import SshHosts
 from tests.support.subprocess_runs import beside
 

@@ -22,18 +22,18 @@ from bkctl.storage.url import parse_storage
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
+from tests.support.system.repositories import KEY, Site, site
 from tests.support.take_backup import Quiet
-from tests.system import test_repository_health
 
 pytestmark = pytest.mark.usefixtures("one_process")
-site = test_repository_health.site
-KEY = *test_repository_health.KEY, "ab" * 16
+__all__ = ["site"]
+WITH_KEY = *KEY, "ab" * 16
 WRITERS = {"backup": pipeline, "merge": merge}
 
 
 @pytest.fixture(scope="module")
 def backed_up(tmp_path_factory):
-    site = test_repository_health.Site(tmp_path_factory.mktemp("site"))
+    site = Site(tmp_path_factory.mktemp("site"))
     with inline():
         for name, *options in ("old", 30), ("full", 5), ("incr", 4, "--incremental"):
             site.backup(name, *options)
@@ -251,9 +251,9 @@ def test_unreadable_schemas_are_noted(site, monkeypatch, command):
 
 @pytest.mark.parametrize("command", WRITERS)
 def test_the_key_encrypts_the_result(site, command):
-    assert write(site, command, *KEY, *["--schemas"] * (command == "backup")).code == 0
+    assert write(site, command, *WITH_KEY, *["--schemas"] * (command == "backup")).code == 0
     assert all(each.cipher_iv for each in meta_of(site.repo).files)
-    done = write(site, command, *KEY, "--work-dir", site.repo)
+    done = write(site, command, *WITH_KEY, "--work-dir", site.repo)
     assert "work directory" in done.stderr
 
 

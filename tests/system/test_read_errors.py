@@ -32,10 +32,10 @@ from bkctl.store.format.wal_files import HeldLogs, matching_files
 from bkctl.store.snapshot.wal_replay import flush_logs_in_process
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
-from tests.system import test_repository_health
+from tests.support.system.repositories import backed_up, site
 
 pytestmark = pytest.mark.usefixtures("one_process")
-backed_up, site = test_repository_health.backed_up, test_repository_health.site
+__all__ = ["backed_up", "site"]
 
 
 def fail(monkeypatch, function, path, code):

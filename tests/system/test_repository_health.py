@@ -15,74 +15,20 @@ import pytest
 import time_machine
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.codec.tso import compose
 from bkctl.storage import local
 from bkctl.storage.base import ChangedError
 from bkctl.verify.verifier import Verifier
-from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import chain_shows, store_shows
 from tests.support.console import bkctl
 from tests.support.oracles import require_shared
 from tests.support.real_stores import real_backups
-from tests.system.test_year_of_cron import fill_disk
-from tests.tidb.made import MadeTidb
+from tests.support.system.cron import fill_disk
+from tests.support.system.repositories import KEY, backed_up, site
+
+__all__ = ["backed_up", "site"]
+
 
 pytestmark = pytest.mark.usefixtures("one_process")
-KEY = "--crypter.method", "aes128-ctr", "--crypter.key"
-
-
-class Site:
-    """A store that got one row per table on each of the last 40 days, and its repository."""
-
-    def __init__(self, folder):
-        self.db, self.repo, self.now = folder / "store", folder / "repo", time.time()
-        with TikvStore(self.db) as store:
-            store.set_regions([(2, b"", b"", 5)])
-            tidb = MadeTidb(store, self.ts(50))
-            tables = [tidb.create_table("test", name)["id"] for name in "ab"]
-            for age in range(40, 0, -1):
-                tidb.ts = self.ts(age - 0.5)
-                for table_id in tables:
-                    tidb.insert(table_id, age, b"value")
-            store.flush()
-
-    def ts(self, age):
-        return compose(int((self.now - age * 86400) * 1000))
-
-    def run(self, *args):
-        return bkctl(*args, "--storage", self.repo)
-
-    def backup(self, name, age, *options):
-        what = "--db", self.db, "--name", name, "--end-ts", self.ts(age)
-        done = self.run("backup", *what, "--warnings-only", "--json", *options)
-        assert done.code == 0, done.stderr
-        return done
-
-    def flip(self, name):
-        """Corrupt the files of a backup, or repair them again."""
-        for path in (self.repo / name).glob("*.sst"):
-            data = path.read_bytes()
-            path.write_bytes(data[:9] + bytes([data[9] ^ 1]) + data[10:])
-
-    def names(self):
-        return {each.parent.name for each in self.repo.glob("*/backupmeta")}
-
-
-@pytest.fixture(scope="module")
-def backed_up(tmp_path_factory):
-    site = Site(tmp_path_factory.mktemp("site"))
-    site.backup("old", 30)
-    site.backup("full", 5)
-    site.backup("incr", 4, "--incremental")
-    return site
-
-
-@pytest.fixture
-def site(backed_up, tmp_path):
-    """Return a site with its own copy of the repository. All tests read the same store."""
-    site = copy.copy(backed_up)
-    site.repo = shutil.copytree(backed_up.repo, tmp_path / "repo")
-    return site
 
 
 def test_verify_reads_the_bases_of_latest_and_says_when_it_does_not(site):

@@ -6,20 +6,18 @@ Each source has the same history: one row is updated from `before` to `after`.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-import rocksdict
 
-from tests.cluster.stores import write_rocksdb
-from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.remote.dask.machines import dask_cluster
 from tests.restore.rows import rows_of
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.ssh_hosts import SshHosts
+from tests.support.system.raft_logs import with_raft_log
 from tests.tidb.made import number, row_key, row_v2
 from tests.tidb.stores import START_TS, opened, pairs_of
 
@@ -59,20 +57,6 @@ class History:
     @property
     def after(self) -> dict[bytes, bytes]:
         return self.before | {self.key: AFTER}
-
-
-def with_raft_log(made: Path, end_key: bytes = b"") -> Path:
-    """Return a data directory with the records of `made`, which is its Region's only voter."""
-    region = replace(region_of(VOTERS[0]), end=end_key)
-    left = left_of(made.with_name("left"), 1, region, [(6, None)], commit=6)
-    db = rocksdict.Rdict(
-        str(made), rocksdict.Options(raw_mode=True), access_type=rocksdict.AccessType.read_only()
-    )
-    for family in ("write", "default"):
-        records = db.get_column_family(family).items()
-        left.records.update({(family, key): value for key, value in records if key[:1] == b"z"})
-    write_rocksdb(left)
-    return left.folder
 
 
 @pytest.fixture(scope="module")

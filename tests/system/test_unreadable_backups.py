@@ -21,12 +21,12 @@ from bkctl.repository.retention.prune import plan_prune
 from examples.make_store import END_TS, MID_TS
 from tests.maintain.merge.chains import take_chain
 from tests.repository.repositories import publish
-from tests.repository.retention.test_policy import ts
 from tests.storage.clouds import url_of
 from tests.storage.gcs_sessions import Answer
 from tests.storage.refusals import retrying
 from tests.storage.servers import FaultProxy
 from tests.support.console import bkctl
+from tests.support.repository.schedules import ts
 from tests.support.take_backup import backup, whole
 
 pytestmark = pytest.mark.xdist_group("object-stores")

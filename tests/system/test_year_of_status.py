@@ -22,7 +22,7 @@ from tests.support.backup_schedule import store_shows
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
 from tests.support.soak import rounds
-from tests.system.test_year_of_cron import FIRST_DAY, Site
+from tests.support.system.cron import FIRST_DAY, Site
 
 pytestmark = pytest.mark.thorough
 

@@ -14,8 +14,8 @@ from bkctl.storage.local import LocalStorage
 from bkctl.verify.level import Level
 from bkctl.verify.records import record_backup, record_comparisons
 from bkctl.verify.result import PartRead, Verification
-from tests.repository.catalog.test_checks import ROWS, corrupt
-from tests.repository.retention.test_policy import backup
+from tests.support.repository.findings import ROWS, corrupt
+from tests.support.repository.schedules import backup
 
 FULL = backup("full", None, 1, sha256=bytes(32))
 STORE = OpenFinding(FindingKind.STORE, "keys differ")

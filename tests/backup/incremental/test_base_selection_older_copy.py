@@ -10,15 +10,8 @@ import pytest
 
 from bkctl.codec.tso import compose
 from examples.tikv_store import TikvStore
+from tests.support.backup.store_writes import put
 from tests.support.console import bkctl
-
-
-def put(store: TikvStore, keys: range, seconds_ago: int) -> None:
-    for number in keys:
-        ts = compose(int((time.time() - seconds_ago) * 1000)) + 10 * number
-        key = b"key %d" % number
-        store.must_prewrite_put(key, b"value" * 60, key, ts)
-        store.must_commit(key, ts, ts + 5)
 
 
 @pytest.mark.parametrize("window", [("--end-ts", "-4m"), ("--end-ts", "-4m", "--full-every", "1s")])

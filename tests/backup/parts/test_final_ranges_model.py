@@ -14,11 +14,11 @@ from bkctl.backup.parts.finished_ranges import select_disjoint
 from bkctl.backup.parts.replica_selection import Waiting, run_replica_selection
 from bkctl.backup.parts.state import PartState
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
-from tests.backup.parts.test_seal_model import Folder, in_any_order, read_of
 from tests.cluster.judge import Taken
 from tests.cluster.simulator import Cluster
 from tests.cluster.stores import Led, lose_power
 from tests.cluster.writes import KEYS
+from tests.support.backup.part_model import Folder, in_any_order, read_of
 from tests.support.soak import rounds
 
 

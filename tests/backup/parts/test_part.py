@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import shutil
-import subprocess
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,42 +22,14 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet, content
 from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID, STALE_ID
-from tests.backup.parts.test_seal_real import ACKED as FIGURES
-from tests.backup.parts.test_seal_real import figures, options_of, window_of
-from tests.backup.parts.test_seal_refusals import rewrite, state_of
+from tests.support.backup.real_parts import ACKED as FIGURES
+from tests.support.backup.real_parts import figures, options_of, window_of
+from tests.support.backup.sealing import rewrite, state_of
+from tests.support.backup.unfinished_parts import begun, in_use
 from tests.support.console import bkctl
 from tests.support.real_stores import truth
-from tests.support.subprocess_runs import beside
 
 pytestmark = pytest.mark.thorough
-
-
-@contextmanager
-def in_use(store: Path) -> Iterator[None]:
-    """Hold RocksDB's lock on a store, as a running TiKV does."""
-    with (store / "db/LOCK").open("r+b") as lock:
-        fcntl.lockf(lock, fcntl.LOCK_EX)
-        yield
-
-
-def begun(fleet: Fleet, number: int, *more: object) -> subprocess.CompletedProcess[str]:
-    """Run `bkctl backup --part` for one store in a subprocess, so that several can run at once."""
-    return beside(
-        "backup",
-        "--part",
-        "--db",
-        fleet.stores[number],
-        "--region-map",
-        "store",
-        "--storage",
-        fleet.storage,
-        "--name",
-        fleet.name,
-        "--progress",
-        "none",
-        *fleet.options,
-        *more,
-    )
 
 
 def test_stores_that_wait_need_only_one_run_each(stores: list[Path], tmp_path: Path) -> None:

@@ -8,7 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.backup.parts.test_seal_model import (
+from tests.cluster.simulator import Cluster
+from tests.cluster.stores import lose_power
+from tests.cluster.writes import KEYS
+from tests.support.backup.part_model import (
     PARTS,
     ROUNDS,
     Folder,
@@ -17,9 +20,6 @@ from tests.backup.parts.test_seal_model import (
     taken_of,
     to_run,
 )
-from tests.cluster.simulator import Cluster
-from tests.cluster.stores import lose_power
-from tests.cluster.writes import KEYS
 
 pytestmark = pytest.mark.thorough
 

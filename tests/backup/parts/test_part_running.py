@@ -11,12 +11,12 @@ import pytest
 from bkctl.backup.parts.register import is_end_ts_safely_past
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS
-from tests.backup.parts.test_part import begun, in_use
-from tests.backup.parts.test_seal_real import ACKED as FIGURES
-from tests.backup.parts.test_seal_real import figures
-from tests.backup.parts.test_seal_refusals import CHOSEN, state_of
 from tests.storage.clouds import Endpoints
 from tests.storage.keeping import is_all_kept, keeping
+from tests.support.backup.real_parts import ACKED as FIGURES
+from tests.support.backup.real_parts import figures
+from tests.support.backup.sealing import CHOSEN, state_of
+from tests.support.backup.unfinished_parts import begun, in_use
 from tests.support.soak import some
 from tests.support.subprocess_runs import beside
 

@@ -13,8 +13,8 @@ import pytest
 
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import FIRST_ID
-from tests.backup.parts.test_seal_real import ACKED as FIGURES
-from tests.backup.parts.test_seal_real import figures
+from tests.support.backup.real_parts import ACKED as FIGURES
+from tests.support.backup.real_parts import figures
 from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough

@@ -20,8 +20,8 @@ from bkctl.source.plan import tidb_safe_point
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet
 from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID, STALE_ID
-from tests.backup.parts.test_seal_refusals import rewrite, sealed, state_of
 from tests.remote.dask.stores import figures
+from tests.support.backup.sealing import rewrite, sealed, state_of
 from tests.support.backup_schedule import chain_shows
 from tests.support.console import Outcome, bkctl, process
 from tests.support.real_stores import unpack

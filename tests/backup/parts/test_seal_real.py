@@ -3,35 +3,17 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.backup.parts.commands import Fleet, content
 from tests.backup.parts.conftest import FIRST_ID, SECOND_ID, STALE_ID
-from tests.support.real_stores import truth, unpack
+from tests.support.backup.real_parts import figures, options_of, window_of
+from tests.support.real_stores import unpack
 from tests.support.soak import some
-from tests.system.real_tikv.test_power_loss import cut
+from tests.support.system.power_loss import cut
 
 pytestmark = pytest.mark.thorough
-
-
-def window_of(name: str, data_set: str = "txn-three") -> dict[str, Any]:
-    found: dict[str, Any] = next(w for w in truth(data_set)["windows"] if w["name"] == name)
-    return found
-
-
-def options_of(window: dict[str, Any]) -> dict[str, Any]:
-    """Return the backup options for the time and key range of a `windows` entry in truth.json."""
-    bounds = ("start_ts", "end_ts", "start_key", "end_key")
-    return {name: window[name] for name in bounds if window[name] or name == "start_ts"}
-
-
-def figures(report: Any) -> tuple[object, ...]:
-    return report["total_kvs"], report["total_bytes"], report["crc64xor"]
-
-
-ACKED = figures(window_of("acked"))
 
 
 @pytest.mark.parametrize(

@@ -11,19 +11,16 @@ import pytest
 from msgspec import structs
 
 from bkctl.backup.parts.parts_dir import PartsFolder
-from bkctl.backup.parts.state import PartState
 from bkctl.repository.backup_dir.checkpoint import write_checkpoints
 from bkctl.storage.url import open_storage, parse_storage
 from tests.backup.parts.commands import Fleet
-from tests.backup.parts.conftest import ACKED, END_TS, FIRST_ID, SECOND_ID
-from tests.backup.parts.test_seal_real import ACKED as FIGURES
-from tests.backup.parts.test_seal_real import figures
+from tests.backup.parts.conftest import ACKED, END_TS, SECOND_ID
+from tests.support.backup.real_parts import ACKED as FIGURES
+from tests.support.backup.real_parts import figures
+from tests.support.backup.sealing import CHOSEN, FIRST, rewrite, sealed, state_of
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
-from tests.system.real_tikv.test_power_loss import cut
-
-# The store that tikv1 is, and that the acknowledged writes are read from.
-CHOSEN, FIRST = FIRST_ID, 0
+from tests.support.system.power_loss import cut
 
 
 def refused(fleet: Fleet, what: str, store: int = CHOSEN) -> None:
@@ -35,28 +32,6 @@ def refused(fleet: Fleet, what: str, store: int = CHOSEN) -> None:
     assert any(f"store {store}" in remedy for remedy in remedies), remedies
     assert all("bkctl backup --part --db" in remedy for remedy in remedies)
     assert not (fleet.folder / "backupmeta").exists()
-
-
-def sealed(fleet: Fleet) -> None:
-    done = fleet.seal()
-    assert done.code == 0, done.stderr
-    assert figures(done.document) == FIGURES
-
-
-def rewrite(fleet: Fleet, store: int, **changes: object) -> None:
-    """Change fields of the state that a store's `--part` backup recorded, keeping it readable."""
-    with open_storage(parse_storage(str(fleet.storage))) as storage:
-        parts_folder = PartsFolder(storage, fleet.name)
-        state = parts_folder.read_state(store)
-        assert state is not None
-        parts_folder.write_state(structs.replace(state, **changes))
-
-
-def state_of(fleet: Fleet, store: int) -> PartState:
-    with open_storage(parse_storage(str(fleet.storage))) as storage:
-        state = PartsFolder(storage, fleet.name).read_state(store)
-        assert state is not None
-        return state
 
 
 def test_unfinished_range_is_rejected(taken: Fleet) -> None:

@@ -11,8 +11,8 @@ import pytest
 from bkctl.codec.tso import compose
 from bkctl.source import recovery_point
 from examples.tikv_store import TikvStore
-from tests.remote.topology.test_backup_hosts import deployed
 from tests.support.console import Outcome, bkctl
+from tests.support.remote.deployments import deployed
 
 _HOUR = 3600
 

@@ -15,12 +15,12 @@ from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.tso import IN_FLIGHT
 from bkctl.errors import ClusterError, UsageError
 from bkctl.security import make_tls
-from tests.source.test_prover import write_raft_logs
 from tests.support.closed_ports import closed_port
 from tests.support.console import process
 from tests.support.fake_cluster import debugging, web
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.source.running_stores import write_raft_logs
 from tests.support.ssh_hosts import SshHosts
 
 

@@ -12,10 +12,10 @@ import pytest
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.ui.terminal.output import exact
 from examples.tikv_store import TikvStore
-from tests.store.test_open_store import largest_sst, listing
 from tests.support.console import Outcome, bkctl
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle
+from tests.support.store.files import largest_sst, listing
 from tests.support.stored_report import report_fields
 
 pytestmark = pytest.mark.thorough

@@ -16,9 +16,9 @@ from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.locking.lock import LockLostError
 from bkctl.storage.url import open_storage, parse_storage
 from tests.conftest import SampleStore
-from tests.repository.locking.test_lock import dead_here, elsewhere
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.support.console import Outcome, bkctl
+from tests.support.repository.lock_holders import dead_here, elsewhere
 from tests.support.soak import rounds
 from tests.support.take_backup import Quiet, backup, request, whole
 

@@ -11,18 +11,22 @@ import signal
 import subprocess
 import sys
 import time
-from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands.processes import (
+    END_TS,
+    let_run,
+    members,
+    wait_until_gone,
+    workers,
+)
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle
 from tests.support.soak import rounds, some
 
 pytestmark = pytest.mark.thorough
-
-END_TS = 440000000001000000
 
 
 def start(repository: Path, name: str, work: Path) -> subprocess.Popen[str]:
@@ -42,35 +46,6 @@ def start(repository: Path, name: str, work: Path) -> subprocess.Popen[str]:
     )
 
 
-def members(session: int) -> dict[int, str]:
-    """Return the command line of each running process in a Unix session, by process ID."""
-    found = {}
-    for path in Path("/proc").glob("[0-9]*"):
-        try:
-            fields = (path / "stat").read_text().rsplit(")", 1)[1].split()
-            if int(fields[3]) == session and fields[0] != "Z":
-                found[int(path.name)] = (path / "cmdline").read_text()
-        except (OSError, IndexError):
-            continue
-    return found
-
-
-def workers(session: int) -> list[int]:
-    return [
-        pid
-        for pid, command in members(session).items()
-        if "resource_tracker" not in command and pid != session
-    ]
-
-
-def wait_until_gone(session: int) -> None:
-    deadline = time.monotonic() + 20
-    while left := members(session):
-        assert time.monotonic() < deadline, left
-        with contextlib.suppress(ProcessLookupError):
-            await_end(next(iter(left)), 20)
-
-
 @pytest.fixture(scope="module")
 def duration(tmp_path_factory: pytest.TempPathFactory) -> float:
     """Return the seconds that an uninterrupted backup takes, over which the kills are spread."""
@@ -80,18 +55,6 @@ def duration(tmp_path_factory: pytest.TempPathFactory) -> float:
     process.communicate()
     assert process.returncode == 0
     return time.monotonic() - begun
-
-
-def let_run(process: subprocess.Popen[str], seconds: float) -> None:
-    """Wait up to `seconds` for a process to exit, without reaping it, so signals remain safe."""
-    await_end(process.pid, seconds)
-
-
-def await_end(pid: int, seconds: float) -> None:
-    """Wait up to `seconds` for a process to exit, without reaping it."""
-    process = os.pidfd_open(pid)
-    wait_ready([process], seconds)
-    os.close(process)
 
 
 def assert_next_run_succeeds(repository: Path, work: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.commands.backup.test_command_killed import END_TS, let_run, wait_until_gone
+from tests.support.commands.processes import END_TS, let_run, wait_until_gone
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle
 from tests.support.soak import rounds, some

@@ -9,8 +9,8 @@ import pytest
 
 from tests.backup.layered import LayeredStore
 from tests.restore.rows import rows_of
-from tests.source.plan.test_damaged_store import sst_files
 from tests.support.console import bkctl
+from tests.support.source.sst_files import sst_files
 
 pytestmark = pytest.mark.thorough
 

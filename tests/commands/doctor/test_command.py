@@ -13,23 +13,15 @@ import pytest
 from bkctl.commands.doctor.command_line import new_directory
 from bkctl.ui.terminal.shell import shell_command
 from examples.tikv_store import TikvStore
-from tests.source.plan.test_damaged_store import sst_files
+from tests.support.commands.doctor_replicas import KEYS, replicas
 from tests.support.console import bkctl
-from tests.support.crashed_stores import Log, made, write
+from tests.support.source.sst_files import sst_files
 from tests.tidb.made import MadeTidb
-
-KEYS = [b"a", b"b", b"c"]
 
 
 @pytest.fixture(autouse=True)
 def _in_own_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-def replicas(*numbers: int) -> list[Path]:
-    """Create stores of a cluster of three, with one Region."""
-    log = Log([write(key, 1, b"value") for key in KEYS], len(KEYS))
-    return [made(Path(f"tikv {number}").resolve(), log, number=number) for number in numbers]
 
 
 def follow(*arguments: object, code: int = 5) -> dict[str, Any]:

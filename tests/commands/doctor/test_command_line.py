@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.doctor.test_command import KEYS, replicas
+from tests.support.commands.doctor_replicas import KEYS, replicas
 from tests.support.console import bkctl
 
 NIGHTLY = """

@@ -21,7 +21,7 @@ from bkctl.errors import ShortageError, WorkerDiedError
 from bkctl.sst.write.writer import SstWriter
 from bkctl.store.snapshot import probe_process
 from examples.tikv_store import TikvStore
-from tests.commands.doctor.test_command import KEYS, replicas
+from tests.support.commands.doctor_replicas import KEYS, replicas
 from tests.support.console import bkctl, process
 from tests.support.inline_execution import inline
 

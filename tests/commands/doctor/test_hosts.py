@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.remote.topology.test_executor import run
-from tests.source.plan.test_assignment import ROWS, make_stores
 from tests.support.console import bkctl
+from tests.support.remote.commands import run
+from tests.support.source.replicated_stores import ROWS, make_stores
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.stores import pairs_of
 

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from bkctl.codec.tso import compose
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.source.running_stores import write_raft_logs
 from tests.tidb.made import meta_key, name_of, number, row_key, row_v2, table_info
 from tests.tidb.stores import opened
 

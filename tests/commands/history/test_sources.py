@@ -15,9 +15,9 @@ from bkctl.history.model import KeyHistory, Version
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.remote.topology import executor
 from examples.tikv_store import TikvStore
-from tests.source.plan.test_assignment import KEYS, ROWS, corrupt, make_stores
 from tests.support.console import bkctl
 from tests.support.soak import IS_SOAK
+from tests.support.source.replicated_stores import KEYS, ROWS, corrupt, make_stores
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import MadeTidb
 from tests.tidb.stores import START_TS

@@ -13,9 +13,9 @@ from bkctl.commands.history.undo_unseen import require_later_writes
 from bkctl.errors import UsageError
 from bkctl.history.undo import live_table
 from tests.history.undo.world import MemoryHistory
-from tests.source.test_prover import write_raft_logs
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.source.running_stores import write_raft_logs
 from tests.support.subprocess_runs import beside
 from tests.tidb.made import meta_key, name_of, table_info
 

@@ -14,9 +14,9 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.locking.lock import of_store
 from bkctl.repository.locking.owner import Holder, this_process
 from bkctl.storage.local import LocalStorage
-from tests.repository.catalog.test_listing import report
 from tests.support.console import bkctl
 from tests.support.real_stores import raw_backup, truth
+from tests.support.repository.reports import report
 
 
 @pytest.fixture

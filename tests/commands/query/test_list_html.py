@@ -21,9 +21,9 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
 from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.storage.local import LocalStorage
-from tests.repository.catalog.test_listing import report
 from tests.repository.repositories import CONTENT, claim, save
 from tests.support.console import bkctl
+from tests.support.repository.reports import report
 from tests.support.stored_report import report_fields
 
 HOSTILE = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>&amp;\x1b[2J\u202e"

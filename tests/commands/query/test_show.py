@@ -12,9 +12,9 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.storage.local import LocalStorage
 from examples.make_store import MID_TS
 from tests.conftest import SampleStore
-from tests.repository.catalog.test_listing import report
 from tests.support.console import bkctl
 from tests.support.real_stores import raw_backup, truth
+from tests.support.repository.reports import report
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.commands.doctor.test_command import replicas
+from tests.support.commands.doctor_replicas import replicas
 from tests.support.console import bkctl
 
 

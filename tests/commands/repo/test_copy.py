@@ -11,9 +11,9 @@ from bkctl.codec.cipher import Cipher
 from bkctl.repository.backupmeta.names import REPOSITORY_LOCK_NAME
 from bkctl.storage.local import LocalStorage
 from tests.conftest import SampleStore
-from tests.repository.locking.test_lock import elsewhere
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.support.console import bkctl
+from tests.support.repository.lock_holders import elsewhere
 from tests.support.take_backup import backup
 
 pytestmark = [pytest.mark.thorough, pytest.mark.xdist_group("object-stores")]

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.storage.local import LocalStorage
-from tests.repository.locking.test_lock import elsewhere
 from tests.repository.repositories import claim, publish
-from tests.repository.retention.test_policy import ts
 from tests.support.console import bkctl
+from tests.support.repository.lock_holders import elsewhere
+from tests.support.repository.schedules import ts
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from bkctl.maintain.merge.merge import MergeRequest, MergeResult, plan_merge
 from bkctl.repository.backup_dir.report import RangeError
 from bkctl.ui.terminal.output import exact
-from tests.commands.backup.test_command_killed import let_run, wait_until_gone
 from tests.maintain.merge.chains import END, WEEK, generated_chain
+from tests.support.commands.processes import let_run, wait_until_gone
 from tests.support.console import bkctl
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle

@@ -8,8 +8,8 @@ import pytest
 
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import claim, publish
-from tests.repository.retention.test_policy import ts
 from tests.support.console import bkctl
+from tests.support.repository.schedules import ts
 
 
 @pytest.fixture

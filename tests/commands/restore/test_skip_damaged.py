@@ -9,10 +9,10 @@ import pytest
 from rocksdict import Options, Rdict
 
 from bkctl.mvcc.format.keys import versioned_key
-from tests.repository.read.test_chain_salvage import Chain, flip_block, key
 from tests.restore.rows import rows_of
 from tests.support.console import bkctl
 from tests.support.handmade_backups import put
+from tests.support.repository.damaged_chains import Chain, flip_block, key
 
 pytestmark = pytest.mark.thorough
 

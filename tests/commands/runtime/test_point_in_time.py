@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from tests.pitr.replay.test_gaps import BASE_TS, END_TS, FULL, PLAIN, Scene
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
+from tests.support.pitr.scenes import BASE_TS, END_TS, FULL, PLAIN, Scene
 
 
 @pytest.mark.parametrize("command", ["get", "scan", "export", "restore", "changes", "undo"])

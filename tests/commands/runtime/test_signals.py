@@ -15,8 +15,8 @@ import pytest
 
 from bkctl.restore.directory.manifest import RECORD_NAME
 from examples.make_store import MID_TS
-from tests.commands.backup.test_command_killed import wait_until_gone
 from tests.conftest import SampleStore
+from tests.support.commands.processes import wait_until_gone
 from tests.support.console import bkctl
 from tests.support.soak import IS_SOAK, some
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from examples.make_store import MID_TS
-from tests.commands.backup.test_command_killed import wait_until_gone, workers
 from tests.conftest import SampleStore
+from tests.support.commands.processes import wait_until_gone, workers
 
 pytestmark = pytest.mark.thorough
 

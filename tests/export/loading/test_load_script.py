@@ -12,7 +12,7 @@ from bkctl.export.loading.load_script import load_data_statement, load_script
 from bkctl.export.loading.schema_files import SchemaFiles
 from bkctl.export.model.request import ExportRequest
 from bkctl.storage.url import parse_storage
-from tests.export.loading.test_schema_files import SHOP, foreign_key, table
+from tests.support.export.definitions import SHOP, foreign_key, table
 from tests.tidb.made import column, name_of
 
 CHECK = {"constraint_name": name_of("positive"), "expr_string": "`id` > 0", "state": 5}

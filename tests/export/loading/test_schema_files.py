@@ -3,35 +3,13 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import pytest
 
 from bkctl.export.formats.sql_comments import with_client_safe_comments
 from bkctl.export.loading.schema_files import SchemaFiles
-from bkctl.export.model.tables import ExportedTable
-from bkctl.tidb.schema.meta_reader import DatabaseInfo
-from bkctl.tidb.schema.table_info import read_model
-from tests.tidb.made import Json, column, index, name_of, table_info
-
-SHOP = DatabaseInfo(1, "shop", {"charset": "utf8mb4"})
-
-
-def table(name: str, **more: Any) -> ExportedTable:
-    model = read_model(table_info(7, name, **more), name)
-    return ExportedTable("shop", name, model, (7,))
-
-
-def foreign_key(to: str, database: str = "shop") -> Json:
-    return {
-        "fk_name": name_of("fk_1"),
-        "ref_schema": name_of(database),
-        "ref_table": name_of(to),
-        "ref_cols": [name_of("id")],
-        "cols": [name_of("id")],
-        "on_delete": 0,
-        "on_update": 0,
-    }
+from tests.support.export.definitions import SHOP, foreign_key, table
+from tests.tidb.made import column, index, name_of
 
 
 def test_foreign_keys_are_inline_and_have_unique_names() -> None:

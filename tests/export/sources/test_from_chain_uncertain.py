@@ -8,8 +8,8 @@ import pytest
 
 from examples.tikv_store import TikvStore
 from tests.export.exported import QUIET, export, tables_in
-from tests.export.sources.test_from_stores import REGIONS
 from tests.support.console import bkctl
+from tests.support.export.store_data import REGIONS
 from tests.tidb.made import MadeTidb
 from tests.tidb.stores import START_TS
 

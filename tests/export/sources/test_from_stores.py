@@ -9,12 +9,10 @@ import pytest
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
+from tests.support.export.store_data import PAIRS, REGIONS
 from tests.support.running_store import running
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
-
-PAIRS = ("tikv", "pairs")
-REGIONS = [(2, b"", b"", 5)]
 
 
 def test_system_tables_are_exported_if_the_filter_selects_them(shop: Shop, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from bkctl.storage.url import StorageSpec
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop
-from tests.export.sources.test_from_stores import PAIRS, REGIONS
+from tests.support.export.store_data import PAIRS, REGIONS
 from tests.tidb.made import MadeTidb, index_key, meta_key, number, row_key, row_v1, row_v2
 from tests.tidb.stores import START_TS
 

@@ -27,6 +27,7 @@ from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.orphans import Orphan
 from tests.support.fake_cluster.records import Lock
 from tests.support.fake_cluster.serving import TikvService
+from tests.support.history.cluster_writes import written
 
 MOVES = (Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER, Fault.PD_IS_LATE, Fault.LOST_ANSWER)
 
@@ -38,12 +39,6 @@ def key_of(number: int) -> bytes:
 def put(cluster: Cluster, keys: Iterable[bytes], value: bytes = b"v") -> None:
     for key in keys:
         cluster.commit(key, cluster.now(), cluster.now(), value)
-
-
-def written(histories: Iterable[KeyHistory]) -> list[tuple[bytes, bytes | None, list[Version]]]:
-    """Return the histories, without those of the keys that were only locked."""
-    found = [(each.key, each.before, list(each.versions)) for each in histories]
-    return [each for each in found if not all(version.is_lock for version in each[2])]
 
 
 @pytest.fixture

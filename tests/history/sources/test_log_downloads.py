@@ -14,11 +14,20 @@ from bkctl.history.undo.survey import UndoRequest
 from bkctl.pitr.log.backup import open_log
 from bkctl.storage.local import LocalReader, LocalStorage
 from bkctl.tidb.tablecodec import row_of
-from tests.history.sources.test_log_bounds import write_log
-from tests.pitr.replay import test_gaps
-from tests.pitr.replay.test_gaps import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene, entry
 from tests.support.br.log_migrations import all_metadata, compact, migrate, write
 from tests.support.br.table_backups import row_key, table_info
+from tests.support.history.logs import write_log
+from tests.support.pitr import scenes
+from tests.support.pitr.scenes import (
+    BARE,
+    EMPTY,
+    END_TS,
+    FULL,
+    NEW,
+    PLAIN,
+    Scene,
+    entry,
+)
 from tests.tidb.made import column, name_of, row_v2
 
 TXN = 40
@@ -113,9 +122,9 @@ def test_another_region_still_shows_that_a_new_row_may_be_ingested(tmp_path):
 @pytest.fixture
 def long_txn(tmp_path, monkeypatch):
     """A log in which TXN commits late, in two flushes, beside a busy table."""
-    plain = test_gaps.definition
+    plain = scenes.definition
     columns = {"cols": [column(1, "v") | {"state": 5}], "index_info": None}
-    monkeypatch.setattr(test_gaps, "definition", lambda id: plain(id) | columns)
+    monkeypatch.setattr(scenes, "definition", lambda id: plain(id) | columns)
     log, draw = Scene(tmp_path).log, random.Random(1)
     for table in (FULL, PLAIN):
         log.put(row_key(table, 1), row_v2({1: b"before"}), 19, 20)
@@ -215,7 +224,7 @@ LATER = {
 @pytest.mark.parametrize("case", LATER)
 def test_an_undo_plans_the_same_as_from_all_tables(tmp_path, monkeypatch, case):
     own, later, definitions, expected = LATER[case]
-    monkeypatch.setattr(test_gaps, "definition", TABLES.get)
+    monkeypatch.setattr(scenes, "definition", TABLES.get)
     log = Scene(tmp_path).log
     old = {(each, 11): 11 for each in (FULL, PARENT, CHILD, P1)}
     for ts, rows in (20, old), (TXN, own), (60, later):

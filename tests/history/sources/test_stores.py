@@ -22,8 +22,8 @@ from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
-from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.source.replicated_stores import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 

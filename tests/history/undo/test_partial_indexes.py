@@ -11,9 +11,9 @@ from bkctl.history.undo.script import script
 from bkctl.tidb.schema.partial_indexes import parse_condition
 from bkctl.tidb.schema.table_info import read_model
 from bkctl.tidb.values import decode_column as kinds
-from tests.history.undo.test_plan import reasons
-from tests.history.undo.test_safeguards import TXN, column, planned, table
 from tests.history.undo.world import World
+from tests.support.history.skip_reasons import reasons
+from tests.support.history.undo_plans import TXN, column, planned, table
 from tests.tidb import made
 
 CONDITIONS = ["?`gone`_is_null", "?`gone`_=_0", "?3_>_`gone`"]

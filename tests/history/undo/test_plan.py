@@ -9,6 +9,7 @@ import pytest
 from bkctl.history.undo import constraints, decide, dependencies
 from bkctl.history.undo.script import script
 from tests.history.undo.world import World
+from tests.support.history.skip_reasons import reasons
 
 PEOPLE = "INSERT INTO p VALUES (1, 71, 0), (2, 72, 0), (3, 73, 0)"
 ORIGINAL = [(1, 71, 0), (2, 72, 0), (3, 73, 0)]
@@ -22,10 +23,6 @@ def world():
     made.commit(PEOPLE)
     yield made
     made.close()
-
-
-def reasons(plan):
-    return {each.row: each.reason for each in plan.conflicts() if each.values}
 
 
 def pay(id, amount=100):

@@ -1,6 +1,5 @@
 """Tests of the plans for generated values, ID counters, TTL and swapped tables, without TiDB."""
 
-import json
 import sqlite3
 from datetime import datetime, timedelta, timezone
 
@@ -10,55 +9,22 @@ from bkctl.history.model import Version
 from bkctl.history.schemas import Definition, PhysicalTable, physical_tables
 from bkctl.history.undo.aftereffects import Expiry, describe_successor
 from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.safeguards import NEEDS_TIDB
 from bkctl.history.undo.script import script
-from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.rewrite.write_rules import LENIENT_MODE
 from bkctl.tidb.schema.ddl import TIME_UNITS
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, ON_UPDATE_NOW, PRIMARY
 from bkctl.tidb.values import decode_column as kinds
-from tests.history.undo.world import MARK_KEY, MemoryHistory
+from tests.history.undo.world import MemoryHistory
+from tests.support.history.undo_plans import TXN, column, planned, table
 from tests.tidb import made
 from tests.tidb.sql_values import signed
 
-TXN = 10
 SHARDED = (5 << 59) + 7
-
-
-def column(id, name, kind=kinds.LONG, flags=0, expression="", **more):
-    generated = {"generated_expr_string": expression, "generated_stored": bool(expression)}
-    return made.column(id, name, flags, kind) | {"default": None} | generated | more
-
-
-def table(*columns, name="t", database="d", **more):
-    fields = {"cols": list(columns), "index_info": [], "pk_is_handle": False} | more
-    stored = json.dumps(made.table_info(100, name, **fields)).encode()
-    return read_table(DatabaseInfo(1, database, {}), stored)
 
 
 def row(*numbers):
     return made.row_v2({id: signed(each).row for id, each in enumerate(numbers, 1)})
-
-
-def planned(info, writes, undos=()):
-    """Plan the undo of TXN; `writes` maps each handle to its row values by transaction ID.
-
-    `undos` are the IDs of the transactions that were earlier undos.
-    """
-    versions = {
-        made.row_key(info.id, made.number(handle)): [
-            Version(txn + 1, txn, value) for txn, value in own.items()
-        ]
-        for handle, own in writes.items()
-    }
-    versions[MARK_KEY] = [Version(txn + 1, txn, None, is_lock=True) for txn in undos]
-    plan = UndoPlan(sqlite3.connect(":memory:"))
-    history = MemoryHistory([info], versions, TXN, 99)
-    plan_undo(history, None, UndoRequest(frozenset({TXN}), 99), plan)
-    return plan
 
 
 @pytest.mark.parametrize(

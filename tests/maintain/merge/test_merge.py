@@ -25,11 +25,11 @@ from tests.maintain.merge.chains import (
     take_chain,
 )
 from tests.regions.maps import txn_region
-from tests.restore.directory.test_run import assert_as_of, fingerprint, restored
 from tests.support.backup_model import History
 from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import check_all
 from tests.support.oracles import read_oracle
+from tests.support.restore.directories import assert_as_of, fingerprint, restored
 from tests.support.soak import rounds, some
 from tests.support.take_backup import backup, files_of
 

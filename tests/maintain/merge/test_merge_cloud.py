@@ -11,11 +11,11 @@ import pytest
 from bkctl.errors import StorageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
-from tests.backup.test_pipeline_cloud import FAULTS, assert_exact_and_stored, oracle
 from tests.maintain.merge.chains import WEEK, generated_chain, merged, report_of, sums
 from tests.storage.clouds import Endpoints, url_of
 from tests.storage.gcs_sessions import GcsSessions
 from tests.storage.servers import FaultProxy, one_in
+from tests.support.backup.cloud_checks import FAULTS, assert_exact_and_stored, oracle
 from tests.support.soak import some
 from tests.support.take_backup import whole
 

@@ -31,12 +31,12 @@ from tests.maintain.merge.chains import (
     sums,
 )
 from tests.regions.maps import ON_STORE_4, txn_region
-from tests.restore.directory.test_run import fingerprint
 from tests.sst.mutations import without_properties
 from tests.support.generated_stores import generated_stores
 from tests.support.handmade_backups import check_all, existing
 from tests.support.oracles import read_oracle
 from tests.support.real_stores import raw_backup
+from tests.support.restore.directories import fingerprint
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, files_of
 

@@ -15,7 +15,7 @@ from bkctl.mvcc.entries.key_digest import SIZE, KeySum
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.sst.read.batch_decoder import decode_blocks
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
-from tests.sst.read.test_batch_decoder import block_of
+from tests.support.sst.blocks import block_of
 
 key_sets = st.sets(
     st.builds(versioned_key, st.binary(max_size=20), st.integers(1, 2**64 - 1)), max_size=12

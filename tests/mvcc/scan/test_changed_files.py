@@ -5,7 +5,6 @@ import re
 from collections import Counter
 from copy import copy
 from itertools import count, pairwise
-from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -17,28 +16,11 @@ from bkctl.mvcc.scan import changed_files
 from bkctl.mvcc.scan.changed_files import RangeFileReader
 from bkctl.sst.read.batch_decoder import Columns
 from bkctl.store.format.manifest import LiveFile
-from tests.support.handmade_backups import write_record
+from tests.support.mvcc.key_lists import Lists, Record
 from tests.support.soak import rounds
 
 KEYS = (b"a", b"b", b"a longer key")
 NIGHT = 4
-
-
-class Record(NamedTuple):
-    """A write record of the type P, D, L or R, or a RocksDB tombstone (X)."""
-
-    key: bytes
-    ts: int
-    kind: str
-    value: bytes | None = None
-    start_ts: int = 1
-    fence: int = 0
-
-    @property
-    def stored(self):
-        fence = b"RF" + self.fence.to_bytes(8, "big") if self.fence else b""
-        record = write_record(self.kind.encode(), self.start_ts, self.value) + fence
-        return b"" if self.kind == "X" else record
 
 
 def visible(records, ts):
@@ -59,16 +41,6 @@ def visible(records, ts):
 
 def shown(record):
     return record.ts, record.start_ts if record.value is None else record.value
-
-
-class Lists(dict):
-    def load(self, state):
-        return self.get(state.list_object, b"")
-
-    def add(self, encoded):
-        name = b"%d" % len(self)
-        self[name] = encoded
-        return name, 0, len(encoded)
 
 
 class Store(RangeFileReader):

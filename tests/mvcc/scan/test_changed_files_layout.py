@@ -15,7 +15,7 @@ from bkctl.mvcc.scan.changed_files import Additions, FileState, RangeFileReader
 from bkctl.mvcc.scan.changed_overlay import held_size
 from bkctl.sst.read.batch_decoder import Columns
 from bkctl.store.format.manifest import LiveFile
-from tests.mvcc.scan.test_changed_files import Lists, Record
+from tests.support.mvcc.key_lists import Lists, Record
 
 LOWER, UPPER, LARGE = versioned_key(b"b", MAX_TS), versioned_key(b"y", MAX_TS), 1 << 20
 

@@ -15,8 +15,8 @@ from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.scan.batch_scan import ColumnScan
 from examples.tikv_store import TikvStore
-from tests.mvcc.scan.test_snapshot_scan import scan
 from tests.support.backup_model import History
+from tests.support.mvcc.scans import scan
 from tests.support.oracles import independent_stores, read_oracle
 from tests.support.soak import some
 

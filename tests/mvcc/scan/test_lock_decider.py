@@ -16,8 +16,8 @@ from bkctl.mvcc.scan.lock_resolution import (
     WithDecided,
     committed_records,
 )
-from tests.mvcc.scan.test_lock_inference import START, Locks, lock
 from tests.support.handmade_backups import write_record
+from tests.support.mvcc.locks import START, Locks, lock
 
 LOCK = parse_lock(lock())
 

@@ -11,45 +11,21 @@ from hypothesis import strategies as st
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, KeyIsLockedError
-from bkctl.mvcc.entries.accounting import Accounting
-from bkctl.mvcc.entries.entry_batch import account_long
-from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned, versioned_key
+from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, versioned_key
 from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.mvcc.scan import default_cf_values as long_values
 from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.process import heartbeat
 from bkctl.process.shared import Heartbeats
 from bkctl.store.db.database import Database
-from bkctl.store.db.open_database import open_database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
 from examples.tikv_store import TikvStore
 from tests.support.backup_model import MAX_TS, History
 from tests.support.histories import histories
+from tests.support.mvcc.scans import scan
 from tests.support.soak import rounds
-
-
-def scan(
-    source: Source, start_ts: int, end_ts: int
-) -> tuple[list[tuple[bytes, int]], Accounting, int]:
-    """Scan a store; return its (raw key, commit_ts) pairs, totals and default CF value count."""
-    database = open_database(source.db_dir, source.path)
-    scanner = EntryScanner(database, DATA_PREFIX, DATA_END, start_ts, end_ts)
-    writes, defaults = Accounting(), Accounting()
-    emitted: list[tuple[bytes, int]] = []
-    while (batch := scanner.scan_entries()) is not None:
-        assert batch.size <= 1024
-        for segment in batch.segments:
-            emitted += map(split_versioned, segment.keys.tolist())
-            segment.account(writes)
-            for keys, values in scanner.long_values.fetch(segment.default_keys):
-                account_long(defaults, keys, values)
-    del scanner
-    database.close()
-    long_values = defaults.total_kvs
-    writes.merge(defaults)
-    return emitted, writes, long_values
 
 
 @pytest.mark.thorough

@@ -8,7 +8,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan.visible_versions import Picker
-from tests.mvcc.scan.test_changed_files import Record
+from tests.support.mvcc.key_lists import Record
 from tests.support.soak import rounds
 
 

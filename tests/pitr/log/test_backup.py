@@ -7,36 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.proto.log_backup_pb2 import Metadata, Migration
+from bkctl.codec.proto.log_backup_pb2 import Migration
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.pitr.log import part_reader, sorting
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
+from bkctl.pitr.log.keys import LogKeys
 from bkctl.storage.local import LocalStorage
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import br_backup, row_key
-
-KEY, LONG = bytes(range(32)), b"x" * 300
-ROW = row_key(5, 1)
-META = "v1/backupmeta/1-0.meta"
-
-
-def read(folder: Path, *bounds, keys: LogKeys = NO_LOG_KEYS) -> list[tuple]:
-    log = open_log(LocalStorage(folder), keys)
-    found = log.versions(*(bounds or (log.range.start_ts, log.range.end_ts)))
-    return [(v.key, v.commit_ts, v.start_ts, chr(v.kind), v.value) for v in found]
-
-
-def one_row(folder: Path, **options) -> Path:
-    log = LogWriter(folder, 10, **options)
-    log.put(ROW, LONG, 11, 12)
-    return log.finish(20)
-
-
-def edit_metadata(folder: Path, edit) -> None:
-    metadata = Metadata.FromString((folder / META).read_bytes())
-    edit(metadata)
-    (folder / META).write_bytes(metadata.SerializeToString())
+from tests.support.pitr.small_logs import KEY, LONG, META, ROW, edit_metadata, one_row, read
 
 
 @pytest.mark.parametrize("options", [{}, {"version": 1}, {"key": KEY}, {"master_key": KEY}])

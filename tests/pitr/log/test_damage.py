@@ -11,55 +11,23 @@ from types import SimpleNamespace
 import pytest
 import zstandard
 
-from bkctl.codec.proto.log_backup_pb2 import Metadata
 from bkctl.codec.tso import compose, to_datetime
 from bkctl.codec.varint import encode_uvarint
 from bkctl.errors import DamagedBackupError, StorageError
 from bkctl.keys import KeySet
 from bkctl.pitr.log import unlisted
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.storage.local import LocalStorage
-from tests.pitr.log.test_backup import KEY, LONG, read
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
+from tests.support.pitr.damaged_logs import A, B, C, T, flush, salvaged, verify
+from tests.support.pitr.small_logs import KEY, LONG, read
 from tests.support.soak import rounds
 
 HOUR = compose(3_600_000)
-T = compose(1_767_225_600_000)  # 2026-01-01 00:00 UTC
-A, B, C = row_key(5, 1), row_key(5, 2), row_key(6, 1)
 SAFEPOINT = "v1_stream_trancate_safepoint.txt"
-
-
-def flush(log: LogWriter) -> tuple[Path, Path]:
-    """Flush under the names that TiKV gives, and return the `.meta` file and the data file."""
-    before = set(log.folder.glob("v1/backupmeta/*"))
-    log.flush()
-    [written] = set(log.folder.glob("v1/backupmeta/*")) - before
-    metadata = Metadata.FromString(written.read_bytes())
-    [group] = metadata.file_groups
-    low, high = min(p.min_ts for p in group.parts), max(p.max_ts for p in group.parts)
-    old, number = log.folder / group.path, int(written.name.partition("-")[0])
-    group.path = f"v1/{to_datetime(high):%Y%m%d/%H}/1/{low}-{number}.log"
-    (data := log.folder / group.path).parent.mkdir(parents=True, exist_ok=True)
-    old.rename(data)
-    written.unlink()
-    meta = written.with_name(f"{number:032X}-d{low:016X}l{low:016X}u{high:016X}.meta")
-    meta.write_bytes(metadata.SerializeToString())
-    return meta, data
-
-
-def verify(folder: Path, *options) -> int:
-    return bkctl("verify", "--log", folder, *options).code
-
-
-def salvaged(folder: Path) -> tuple[list[tuple], KeySet]:
-    log, salvage = open_log(LocalStorage(folder)), LogSalvage()
-    found = log.salvaging(salvage).versions(log.range.start_ts, log.range.end_ts)
-    versions = [(v.key, v.commit_ts, v.start_ts, chr(v.kind), v.value) for v in found]
-    return versions, KeySet.of(each.keys for each in salvage.losses)
 
 
 @pytest.mark.parametrize("options", [{}, {"key": KEY}])

@@ -11,9 +11,9 @@ from bkctl.pitr.log import metadata
 from bkctl.pitr.log.backup import open_log
 from bkctl.storage.local import LocalStorage
 from examples.real_cluster import REAL, extract
-from tests.pitr.log.test_backup import LONG, read
-from tests.pitr.log.test_damage import A, C, T, flush, salvaged, verify
 from tests.support.br.log_writer import LogWriter
+from tests.support.pitr.damaged_logs import A, C, T, flush, salvaged, verify
+from tests.support.pitr.small_logs import LONG, read
 
 
 def test_no_flipped_bit_of_a_real_file_hides_a_part_with_commits(tmp_path, monkeypatch):

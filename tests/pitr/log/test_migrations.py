@@ -16,13 +16,13 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import TablePart
-from tests.pitr.log.test_backup import read
-from tests.pitr.log.test_file_times import NAMES, daily_log
-from tests.pitr.log.test_verify import codes
 from tests.support.br.log_migrations import all_metadata, append, compact, migrate, restore, write
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import br_backup, row_key
 from tests.support.console import bkctl
+from tests.support.pitr.daily_logs import NAMES, daily_log
+from tests.support.pitr.findings import codes
+from tests.support.pitr.small_logs import read
 
 START, END = 100, 200
 TABLE_5, TABLE_6 = ((row_key(each, 0), row_key(each + 1, 0)) for each in (5, 6))

@@ -18,10 +18,10 @@ from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.storage.base import DeniedError
 from bkctl.storage.local import LocalStorage
 from bkctl.verify.files import log_backup
-from tests.pitr.replay.test_gaps import END_TS, FULL, PLAIN, Scene
 from tests.support.br.log_migrations import compact, migrate
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
+from tests.support.pitr.scenes import END_TS, FULL, PLAIN, Scene
 
 pytestmark = pytest.mark.usefixtures("one_process")
 HOUR = compose(3_600_000)

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from tests.pitr.log.test_backup import KEY, ROW, edit_metadata, one_row
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import br_backup
 from tests.support.console import bkctl
-
-
-def codes(folder, *options) -> list[int]:
-    levels = ("size", "sha256", "deep")
-    return [bkctl("verify", "--log", folder, "--level", each, *options).code for each in levels]
+from tests.support.pitr.findings import codes
+from tests.support.pitr.small_logs import KEY, ROW, edit_metadata, one_row
 
 
 def flip_last_byte(folder) -> None:

@@ -15,17 +15,26 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
-from tests.pitr.replay import test_gaps as scenes
-from tests.pitr.replay.test_gaps import BASE_TS, EMPTY, END_TS, FULL, NAMES, PLAIN
 from tests.support.br.table_backups import ddl_job, row_key
+from tests.support.pitr.scenes import (
+    BASE_TS,
+    EMPTY,
+    END_TS,
+    FULL,
+    NAMES,
+    PLAIN,
+    Scene,
+    definition,
+    entry,
+)
 
 
 def write_log(folder, seed, damage=0.4):
     """Write `repo` and `log`; return the writes as (time, key, value), or None after damage."""
-    rng, scene = random.Random(seed), scenes.Scene(folder)
+    rng, scene = random.Random(seed), Scene(folder)
     log, splits = scene.log, []
     writes = [(2, row_key(id, n), b"old") for id in (FULL, PLAIN) for n in (1, 2)]
-    writes += (12, row_key(FULL, 50), b"new"), (12, scenes.entry(FULL, 50), b"0")
+    writes += (12, row_key(FULL, 50), b"new"), (12, entry(FULL, 50), b"0")
     rows, unlogged = {key for _, key, _ in writes}, rng.choice((0, 0, 0.02))
     scene.create(rng.choice(["/*from(br)*/", *[""] * 9]))
     log.region_of = lambda key: bisect_right(splits, key)
@@ -39,7 +48,7 @@ def write_log(folder, seed, damage=0.4):
             deletes = kind < 0.35 and (key in rows or is_odd)
             own = {key: None if deletes else rng.randbytes(rng.choice((9, 300)))}
             if id in (FULL, EMPTY) and (deletes or key not in rows) and not is_odd:
-                own[scenes.entry(id, n)] = None if deletes else b"0"
+                own[entry(id, n)] = None if deletes else b"0"
             rows.discard(key) if deletes else rows.add(key)
             for each, value in [*own.items()] * rng.choice((1, 1, 2)):
                 log.put(each, value, ts - 1, ts) if value else log.delete(each, ts - 1, ts)
@@ -59,7 +68,7 @@ def _maybe_ddl(scene, rng, ts):
     elif kind < 0.03:
         scene.log.meta(b"DB:2", b"Table:%d" % id, None, ts)
     elif kind < 0.05:
-        table = scenes.definition(id)
+        table = definition(id)
         index = {"id": 2, "idx_name": {"O": "late", "L": "late"}, "state": 3, "backfill_state": 1}
         table["index_info"] = [*(table["index_info"] or ()), index]
         scene.log.meta(b"DB:2", b"Table:%d" % id, table, ts)

@@ -8,9 +8,9 @@ from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage
-from tests.pitr.replay.test_gaps import END_TS, PLAIN, Scene
 from tests.support.br.log_migrations import all_metadata, compact, migrate, write
 from tests.support.br.table_backups import row_key
+from tests.support.pitr.scenes import END_TS, PLAIN, Scene
 
 
 @pytest.mark.parametrize("kept", ["start_key", "end_key"])

@@ -10,9 +10,9 @@ from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import table_prefix
-from tests.pitr.replay.test_gaps import END_TS, PLAIN, Scene
 from tests.support.br.log_migrations import all_metadata, write
 from tests.support.br.table_backups import row_key
+from tests.support.pitr.scenes import END_TS, PLAIN, Scene
 
 SOME_ROWS = row_key(PLAIN, 6), row_key(PLAIN, 8)
 

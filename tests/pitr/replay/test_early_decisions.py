@@ -17,9 +17,9 @@ from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.tablecodec import TablePart
-from tests.pitr.replay.test_gaps import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene, definition
 from tests.support.br.table_backups import CREATE_TABLE, ddl_job
 from tests.support.console import bkctl
+from tests.support.pitr.scenes import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene, definition
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

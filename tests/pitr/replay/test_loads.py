@@ -9,8 +9,8 @@ import pytest
 
 from bkctl.codec.proto.log_backup_pb2 import RestoredIds
 from bkctl.tidb.tablecodec import string_key
-from tests.pitr.replay.test_gaps import BARE, EMPTY, NEW, PLAIN, Scene, definition
 from tests.support.br.archives import schema
+from tests.support.pitr.scenes import BARE, EMPTY, NEW, PLAIN, Scene, definition
 from tests.tidb.made import column, name_of, number, row_key, row_v2, table_info
 
 RECORDS = 30

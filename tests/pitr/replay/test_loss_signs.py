@@ -14,10 +14,10 @@ from bkctl.pitr.replay.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import string_key
-from tests.pitr.replay.test_gaps import FULL, PLAIN, Scene
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
+from tests.support.pitr.scenes import FULL, PLAIN, Scene
 
 pytestmark = pytest.mark.usefixtures("one_process")
 SECOND, SETTINGS, END = compose(1000), 18, 9000

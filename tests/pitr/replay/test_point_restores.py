@@ -17,11 +17,11 @@ from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE, DdlJob
 from bkctl.tidb.tablecodec import string_key
-from tests.pitr.replay.test_gaps import BARE, NEW, PLAIN, Scene, definition
 from tests.support.br.log_migrations import point_restore, write
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import ddl_job, row_key, table_info
 from tests.support.console import bkctl
+from tests.support.pitr.scenes import BARE, NEW, PLAIN, Scene, definition
 
 START, DEFINED, END = 30, 31, 50
 LOADED = "br restore point loaded table `shop`.`new` after the base backup"

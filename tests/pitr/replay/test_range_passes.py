@@ -10,8 +10,8 @@ from bkctl.pitr.log.spool import Spool
 from bkctl.pitr.replay import commit_counts, gaps, range_passes
 from bkctl.process.temp_space import objecting
 from tests.pitr.replay.random_logs import changes, replay, write_log
-from tests.pitr.replay.test_gaps import FULL, Scene, definition
 from tests.support.br.table_backups import ddl_job
+from tests.support.pitr.scenes import FULL, Scene, definition
 from tests.support.soak import IS_SOAK
 
 pytestmark = pytest.mark.usefixtures("one_process")

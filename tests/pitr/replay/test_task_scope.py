@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import compose
-from tests.pitr.replay.test_gaps import BASE_TS, FULL, PLAIN, Scene, entry
+from tests.support.pitr.scenes import BASE_TS, FULL, PLAIN, Scene, entry
 
 UNPROVEN = "may lack writes to table `shop`.`plain`, because the log has no write to this table"
 
@@ -39,7 +39,7 @@ def test_a_row_does_not_prove_its_index(scene):
 
 @pytest.mark.parametrize("ts", [8, 20, compose(7 * 24 * 3_600_000)])
 def test_an_index_entry_of_any_table_at_any_time_proves_all_tables(scene, ts, monkeypatch):
-    monkeypatch.setattr("tests.pitr.replay.test_gaps.END_TS", max(100, ts))
+    monkeypatch.setattr("tests.support.pitr.scenes.END_TS", max(100, ts))
     scene.log.put(entry(999, 1), b"0", ts - 1, ts)
     assert scene.gaps(50) == ""
 

@@ -22,9 +22,9 @@ from tests.raft.raft_apply.apply_model import (
     Store,
     encode,
 )
-from tests.raft.raft_log.test_rocksdb import entry_key, state_key
-from tests.raft.raft_log.test_rocksdb import write as write_rocksdb
 from tests.raft.raft_log.writer import Batch, FileWriter
+from tests.support.raft.rocksdb_logs import entry_key, state_key
+from tests.support.raft.rocksdb_logs import write as write_rocksdb
 
 STATES = {"Normal": 0, "Applying": 1, "Tombstone": 2, "Merging": 3, "Unavailable": 4}
 

@@ -6,7 +6,6 @@ import random
 from pathlib import Path
 
 import pytest
-from rocksdict import Rdict
 
 from bkctl.codec.proto import raft_serverpb_pb2
 from bkctl.raft.raft_apply.apply_process import ApplyHandler, ApplyLog, Finish, PinLog, ReadLog
@@ -16,8 +15,9 @@ from bkctl.raft.replayed_store import RaftSource
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import SourceOptions
 from tests.raft.raft_apply.apply_cluster import Cluster
-from tests.raft.raft_apply.apply_local import STATES, Local, open_kv
+from tests.raft.raft_apply.apply_local import STATES, Local
 from tests.raft.raft_apply.apply_model import FAMILIES, OWN, Region, Store
+from tests.support.raft.contents import read
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
@@ -85,14 +85,6 @@ def check_replica_statuses(found: list[ReplicaStatus], expected: Store, local: L
             assert region.applied >= local.parts[region.id].last
 
 
-def read(path: Path) -> dict[str, dict[bytes, bytes]]:
-    db, families = open_kv(path)
-    found = {name: _pairs(family) for name, family in families.items()}
-    families.clear()
-    db.close()
-    return found
-
-
 def apply_log(applying: ApplyHandler, store: Path, mode: RaftLogMode) -> list[ReplicaStatus]:
     """Apply the store's Raft log in `mode`, and return the replica statuses."""
     reading = ReadLog(store / "db", store / "db", store / "import", reports_replicas=False)
@@ -100,14 +92,6 @@ def apply_log(applying: ApplyHandler, store: Path, mode: RaftLogMode) -> list[Re
     told = [each for batch in applying(ApplyLog(mode)) for each in batch]
     assert not [*applying(Finish())]
     return told
-
-
-def _pairs(family: Rdict) -> dict[bytes, bytes]:
-    found = {}
-    for key, value in family.items():
-        assert isinstance(key, bytes)
-        found[key] = value
-    return found
 
 
 def test_logs_are_applied_as_a_model_applies_them(tmp_path: Path) -> None:

@@ -14,9 +14,9 @@ from bkctl.raft.raft_log.append_summary import AppendSummary
 from bkctl.raft.raft_log.batch import Item
 from bkctl.raft.raft_log.batch_replay import BatchReplay
 from bkctl.raft.raft_log.file_scan import Walk
-from tests.raft.raft_log.test_engine_mutations import hostile_batch, mutate
-from tests.raft.raft_log.test_file_scan import open_log
 from tests.raft.raft_log.writer import Batch, FileWriter
+from tests.support.raft.log_files import open_log
+from tests.support.raft.mutations import hostile_batch, mutate
 from tests.support.soak import rounds
 
 REGIONS = (1, 200, 70_000, 1 << 41, (1 << 64) - 1)

@@ -20,9 +20,9 @@ from bkctl.store.open_store import SourceOptions
 from tests.raft.raft_apply.apply_local import open_kv
 from tests.raft.raft_apply.apply_model import Command, Region, encode
 from tests.raft.raft_apply.logged import admin, merging, peers, put, region
-from tests.raft.raft_apply.test_apply_model import read
 from tests.raft.raft_log.writer import Batch, FileWriter
 from tests.support.console import bkctl
+from tests.support.raft.contents import read
 
 UUID = str(uuid.UUID(int=7))
 INGEST = f"{UUID}_1_1_1_default_2.sst"

@@ -12,7 +12,8 @@ from bkctl.errors import BkctlError
 from bkctl.raft.raft_log.engine import PinnedRaftEngine
 from tests.raft.raft_log.reference_reader import files
 from tests.raft.raft_log.simulator import Simulator
-from tests.raft.raft_log.writer import Batch, FileWriter, varint
+from tests.raft.raft_log.writer import Batch, FileWriter
+from tests.support.raft.mutations import hostile_batch, mutate
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
@@ -97,28 +98,6 @@ def check_flips(folder: Path, seed: int) -> tuple[int, int, int]:
     return told, without_effect, torn
 
 
-def mutate(data: bytearray, rng: random.Random) -> None:
-    """Damage a file in a random way."""
-    if not data:
-        return
-    place = rng.randrange(len(data))
-    size = rng.choice((1, 2, 8, 100, 1000))
-    what = rng.randrange(6)
-    if what == 0:
-        data[place] = rng.randrange(256)
-    elif what == 1:
-        del data[place:]
-    elif what == 2:
-        data[place : place + size] = bytes(size)
-    elif what == 3:
-        data[place:place] = rng.randbytes(size)
-    elif what == 4:
-        start = rng.randrange(len(data))
-        data[place:place] = data[start : start + size]
-    else:
-        del data[place : place + size]
-
-
 def check_mutations(folder: Path, seed: int) -> None:
     """Read a Raft log after applying several random mutations to it."""
     make_log(folder, seed)
@@ -134,22 +113,6 @@ def check_mutations(folder: Path, seed: int) -> None:
             path.unlink()
         content_or_error(folder)
         path.write_bytes(wholes[path])
-
-
-def hostile_batch(rng: random.Random) -> Batch:
-    """Return a log batch with arbitrary numbers in its items, and a valid checksum."""
-
-    def number() -> bytes:
-        return varint(rng.choice((0, 1, 2, 5, 300, (1 << 32) - 1, (1 << 64) - 1, 1 << 63)))
-
-    batch = Batch(bytearray(rng.randbytes(rng.choice((0, 1, 50)))))
-    for _ in range(rng.randint(0, 4)):
-        kind = rng.choice((b"\x01", b"\x02", b"\x03", b"\x04", b""))
-        parts = [number() for _ in range(rng.randint(0, 5))]
-        if rng.random() < 0.2:
-            parts.append(rng.randbytes(rng.randint(0, 9)))
-        batch.items.append(number() + kind + b"".join(parts))
-    return batch
 
 
 def check_hostile(folder: Path, seed: int) -> None:

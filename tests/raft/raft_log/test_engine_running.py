@@ -17,8 +17,8 @@ from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.pin import pin_raft_log
 from bkctl.store.datadir.read_policy import PolicyReader
 from tests.raft.raft_log.logs import add, data, indexes, make_log
-from tests.raft.raft_log.test_engine_recycling import During, recycle
 from tests.raft.raft_log.writer import Batch, FileWriter, entry
+from tests.support.raft.recycling import During, recycle
 
 
 class Counted(LogReads):

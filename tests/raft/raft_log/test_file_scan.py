@@ -13,8 +13,9 @@ from bkctl.errors import CorruptionError, SourceError
 from bkctl.raft.raft_log import batch_search as search
 from bkctl.raft.raft_log import file_scan as walk
 from bkctl.raft.raft_log.file_scan import Walk
-from bkctl.raft.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
+from bkctl.raft.raft_log.log_file import FileId, LogFile, PlainFile, Queue
 from tests.raft.raft_log.writer import Batch, FileWriter
+from tests.support.raft.log_files import open_log
 
 HEADER_V1, HEADER_V2 = 61, 69
 
@@ -28,12 +29,6 @@ def file_of(folder: Path, number: int = 3, batches: int = 5, version: int = 2) -
     for region_id in range(1, batches + 1):
         file.add(make(region_id), compress=region_id % 2 == 0)
     return file
-
-
-def open_log(path: Path) -> LogFile:
-    file_id = parse_name(path.name)
-    assert file_id is not None
-    return LogFile(file_id, path, PlainFile(path), path.stat().st_size)
 
 
 def regions(path: Path, *, newest: bool = True, point_in_time: bool = False) -> list[int]:

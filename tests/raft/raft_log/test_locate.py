@@ -11,8 +11,8 @@ from bkctl.errors import SourceError, UsageError
 from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace, find_raft_log, raft_log_at
 from bkctl.raft.raft_log.pin import pin_raft_log
 from tests.raft.raft_log.logs import indexes, make_log
-from tests.raft.raft_log.test_rocksdb import records, write
 from tests.raft.raft_log.writer import FileWriter
+from tests.support.raft.rocksdb_logs import records, write
 
 OLD = "/var/lib/old"
 

@@ -16,7 +16,7 @@ from bkctl.raft.raft_log.pin import pin_raft_log
 from bkctl.store.datadir.read_policy import PolicyReader, ReadPolicy
 from bkctl.store.snapshot import snapshot
 from tests.raft.raft_log.logs import state
-from tests.raft.raft_log.test_rocksdb import state_key
+from tests.support.raft.rocksdb_logs import state_key
 
 
 @pytest.mark.parametrize("is_seen_open", [True, False])

@@ -15,9 +15,9 @@ from bkctl.raft.raft_log.pin import pin_raft_log
 from bkctl.store.encryption.dictionary import AtRest
 from bkctl.store.snapshot import snapshot
 from tests.raft.raft_log.logs import data, indexes, state
-from tests.raft.raft_log.test_rocksdb import check, entry_key, records, state_key
 from tests.raft.raft_log.writer import entry
 from tests.store.at_rest import EncryptedStore
+from tests.support.raft.rocksdb_logs import check, entry_key, records, state_key
 
 Writes = dict[bytes, bytes | None]
 

@@ -27,7 +27,7 @@ from tests.remote.dask.machines import (
 from tests.remote.dask.stores import figures, window_options, write_cluster_file
 from tests.support.real_stores import truth, unpack
 from tests.support.soak import rounds
-from tests.system.real_tikv.test_power_loss import cut, kv_log
+from tests.support.system.power_loss import cut, kv_log
 
 STORE_IDS = (2, 3, 1)
 ROUNDS = rounds(0, soak=12)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
 import shutil
@@ -24,8 +23,8 @@ from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import copy_real
 from tests.support.console import bkctl
 from tests.support.real_stores import require_real
+from tests.support.remote.deployments import deployed
 from tests.support.soak import IS_SOAK
-from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import index, number, row_key, row_v2
 from tests.tidb.stores import START_TS, opened
 
@@ -66,26 +65,6 @@ def made(tmp_path_factory):
         done = bkctl("backup", "--db", folder / "store", *to, "--incremental", *small)
         assert done.code == 0, done.stderr
     return SimpleNamespace(backups=folder / "backups", log=folder / "log", store=folder / "store")
-
-
-def environment(hosts):
-    return {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
-
-
-@contextlib.contextmanager
-def deployed(folder, stores):
-    """Yield a function that runs a command with --topology; all of them share one deployment."""
-    with SshHosts(folder) as hosts:
-        for store in stores:
-            hosts.add([store])
-
-        def run(*arguments):
-            with hosts.shared_workers():
-                options = "--topology", "prod", "--ssh-accept-new", "--json"
-                return bkctl(*arguments, *options, env=environment(hosts))
-
-        run.processes = hosts.processes
-        yield run
 
 
 @pytest.fixture(scope="module")

@@ -25,12 +25,13 @@ from bkctl.remote.topology import executor
 from examples.tikv_store import TikvStore
 from tests.cluster import writes
 from tests.cluster.stores import write_rocksdb
-from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.remote.dask.machines import await_that
 from tests.remote.dask.stores import figures, window_options
-from tests.source.plan.test_assignment import END_TS, KEYS, make_stores
 from tests.support.console import bkctl
+from tests.support.raft.replicas import VOTERS, left_of, region_of
 from tests.support.real_stores import truth, unpack
+from tests.support.remote.commands import run
+from tests.support.source.replicated_stores import END_TS, KEYS, make_stores
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import MadeTidb
 from tests.tidb.stores import START_TS, opened
@@ -47,12 +48,6 @@ def hosts(tmp_path):
 @pytest.fixture(scope="module")
 def stores(tmp_path_factory):
     return unpack("txn-three", tmp_path_factory.mktemp("it's $(true) `here`"))
-
-
-def run(hosts, *arguments, accepts_new=True):
-    trust = ["--ssh-accept-new"] if accepts_new else []
-    environment = {"HOME": str(hosts.home), "TIUP_HOME": "", "SSH_AUTH_SOCK": ""}
-    return bkctl(*arguments, "--topology", "prod", *trust, env=environment)
 
 
 def test_a_backup_needs_only_a_quorum_and_no_shared_directory(hosts, stores, tmp_path, monkeypatch):

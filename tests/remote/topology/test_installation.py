@@ -19,8 +19,8 @@ from bkctl.remote.topology.installation import search_directories
 from bkctl.remote.topology.login import Login
 from bkctl.remote.topology.ssh import SshClient
 from bkctl.remote.topology.topology_file import read_topology
-from tests.source.plan.test_assignment import END_TS, KEYS, make_stores
 from tests.support.console import bkctl
+from tests.support.source.replicated_stores import END_TS, KEYS, make_stores
 from tests.support.ssh_hosts import USER, SshHosts
 
 GREET = """case $1 in --version) echo bkctl {version}; exit;; esac

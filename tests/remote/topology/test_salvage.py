@@ -13,15 +13,15 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.remote.dask import open_stores
 from tests.cluster.commands import Write
 from tests.remote.dask.stores import figures, window_options
-from tests.remote.topology.test_executor import run
-from tests.source.plan.test_assignment import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.store.at_rest import encrypt_store
-from tests.store.snapshot.test_lost_folder import set_aside
 from tests.support.console import bkctl
 from tests.support.real_stores import truth, unpack
+from tests.support.remote.commands import run
 from tests.support.soak import IS_SOAK, some
+from tests.support.source.replicated_stores import END_TS, KEYS, ROWS, corrupt, make_stores
 from tests.support.ssh_hosts import SshHosts
-from tests.system.real_tikv.test_lost_primary import sst_files
+from tests.support.store.lost_folder import set_aside
+from tests.support.system.sst_files import sst_files
 from tests.tidb.stores import pairs_of
 
 pytestmark = pytest.mark.thorough

@@ -20,14 +20,17 @@ from bkctl.remote.topology.protocol import StorageAccess
 from bkctl.remote.topology.storage_access import proxy_addresses, storage_access, with_tunnels
 from bkctl.storage.cloud.options import CA_VARIABLES
 from bkctl.storage.url import load_backend, parse_storage
-from tests.source.plan.test_assignment import END_TS, KEYS, make_stores
-from tests.storage.cloud.test_options_private_ca import authority, encrypted  # noqa: F401
 from tests.storage.clouds import CLOUDS, url_of
 from tests.storage.gcs_sessions import Answer
 from tests.storage.refusals import retrying
 from tests.storage.servers import Fault, FaultProxy, first
 from tests.support.console import bkctl
+from tests.support.source.replicated_stores import END_TS, KEYS, make_stores
 from tests.support.ssh_hosts import SshHosts
+from tests.support.storage.private_ca import (
+    authority,  # noqa: F401
+    encrypted,
+)
 from tests.support.web_proxy import PASSWORD, web_proxy
 
 pytestmark = pytest.mark.xdist_group("object-stores")

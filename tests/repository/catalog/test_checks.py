@@ -15,14 +15,10 @@ from bkctl.repository.catalog.checks import (
 )
 from bkctl.storage.base import DeniedError, NoSpaceError
 from bkctl.storage.local import LocalStorage
+from tests.support.repository.findings import ROWS, corrupt
 
 HASH = bytes(range(32))
 FULL, OTHER = backup_subject("my-full", HASH), backup_subject("other", bytes(32))
-ROWS = OpenFinding(FindingKind.ROWS, "rows differ")
-
-
-def corrupt(name, **more):
-    return OpenFinding(FindingKind.FILES, f"{name} is corrupt", 5.0, name, **more)
 
 
 @pytest.fixture

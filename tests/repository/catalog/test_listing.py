@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
+from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.catalog.file_stats import (
@@ -26,6 +26,7 @@ from bkctl.repository.read.details import inspect_backup
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.support.oracles import require_shared
+from tests.support.repository.reports import report
 
 HASH = "ab" * 32
 
@@ -45,27 +46,6 @@ def file(region_id: int = 2, cf: str = "write", **fields: object) -> BackupFile:
         "size": 40,
     }
     return BackupFile(**(made | fields))  # type: ignore[arg-type]
-
-
-def report(name: str, start_ts: int = 0, end_ts: int = 10, **fields: object) -> Report:
-    made: dict[str, object] = {
-        "name": name,
-        "status": "ok",
-        "mode": "txn",
-        "start_ts": start_ts,
-        "end_ts": end_ts,
-        "store_id": 4,
-        "cluster_id": 7,
-        "ranges": RangeCounts(1, 1, 0, 0),
-        "files": 0,
-        "total_kvs": 0,
-        "total_bytes": 0,
-        "crc64xor": 0,
-        "size": 0,
-        "seconds": 5.0,
-        "started_at": 1000.0,
-    }
-    return Report(**(made | fields))  # type: ignore[arg-type]
 
 
 CLAIM = {

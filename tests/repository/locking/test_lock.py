@@ -19,6 +19,7 @@ from bkctl.storage.base import Storage, changed
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage
 from tests.storage.servers import Clock
+from tests.support.repository.lock_holders import dead_here, elsewhere
 
 NAME = "bkctl.lock"
 
@@ -26,20 +27,6 @@ NAME = "bkctl.lock"
 @pytest.fixture
 def storage(tmp_path: Path) -> LocalStorage:
     return LocalStorage(tmp_path / "repository")
-
-
-def elsewhere(**fields: object) -> Holder:
-    """Return a repository lock holder on another host."""
-    holder = structs.replace(
-        this_process("backup", 1.7e9), host="other", pid=77, boot_id="another", token="theirs"
-    )
-    return structs.replace(holder, **fields)
-
-
-def dead_here() -> Holder:
-    """Return a dead repository lock holder on this host, whose process ID has been reused."""
-    here = this_process("backup", 1.7e9)
-    return structs.replace(here, process_started=here.process_started + 1, token="dead")
 
 
 def make_old(storage: LocalStorage, age: float = 1e6) -> None:

@@ -28,8 +28,8 @@ from bkctl.repository.locking.owner import Holder, Life, this_process
 from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from tests.repository.locking.interleavings import Explorer
-from tests.repository.locking.test_lock import dead_here, elsewhere
 from tests.storage.servers import Clock
+from tests.support.repository.lock_holders import dead_here, elsewhere
 from tests.support.soak import some
 
 WHOLE, ONE, TWO = WHOLE_REPOSITORY, of_store(7, 1), of_store(7, 2)

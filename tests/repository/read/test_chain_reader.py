@@ -24,14 +24,14 @@ from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS
-from tests.backup.test_pipeline_encryption import KEY, OTHER
 from tests.conftest import SampleStore
 from tests.maintain.merge.chains import END, WEEK, generated_chain
 from tests.restore.rows import rows_of
-from tests.source.model import test_key_coverage as clusters
-from tests.source.worker.test_raw_range_api_v2 import RawHistory, take
+from tests.support.backup.keys import KEY, OTHER
 from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds, some
+from tests.support.source.coverage import KEYS, new_cluster, restored, take_night
+from tests.support.source.raw_histories import RawHistory, take
 from tests.support.take_backup import backup, files_of
 from tests.tidb import made
 from tests.tidb.stores import opened
@@ -79,23 +79,21 @@ def test_reading_a_chain_returns_the_keys_of_a_restore(name: str, tmp_path: Path
 @pytest.mark.parametrize("seed", some(0, soak=tuple(range(1, 40))))
 def test_uncovered_keys_are_distinguished_from_absent_keys(seed: int, tmp_path: Path) -> None:
     rng = random.Random(seed)
-    cluster = clusters.new_cluster(tmp_path / "store", rng)
+    cluster = new_cluster(tmp_path / "store", rng)
     repository = tmp_path / "repo"
     for night in range(4):
         cluster.write_some()
         cluster.move()
         regions = cluster.pd_map()
-        report = clusters._take(cluster, repository, regions, f"n{night}", allow_gaps=True)
+        report = take_night(cluster, repository, regions, f"n{night}", allow_gaps=True)
         if report.status != "ok":
             continue
-        plan = clusters.restored(
-            repository, tmp_path / f"r{night}", name=report.name, allow_gaps=True
-        ).plan
+        plan = restored(repository, tmp_path / f"r{night}", name=report.name, allow_gaps=True).plan
         holes = [keys for hole in plan.holes for keys in hole.keys.ranges]
         told = KeySet.of((*plan.uncovered.ranges, *holes))
         truth = cluster.as_of(report.end_ts)
         with reading(repository, report.name) as reader:
-            for key in (*clusters.KEYS, b"", b"k05x", b"z"):
+            for key in (*KEYS, b"", b"k05x", b"z"):
                 answer = reader.get(key)
                 assert (answer.state is KeyState.NOT_COVERED) is (key in told)
                 assert value_of(answer) == (None if key in told else truth.get(key))

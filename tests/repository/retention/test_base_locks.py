@@ -13,11 +13,11 @@ from bkctl.storage.url import open_storage, parse_storage
 from examples.make_store import END_TS, MID_TS
 from tests.maintain.merge.chains import take_chain
 from tests.repository.repositories import publish
-from tests.repository.retention.test_policy import ts
 from tests.storage.clouds import CLOUDS
 from tests.storage.keeping import is_all_kept, keeping
 from tests.storage.servers import FaultProxy
 from tests.support.console import bkctl
+from tests.support.repository.schedules import ts
 from tests.support.take_backup import backup, whole
 
 pytestmark = pytest.mark.xdist_group("object-stores")

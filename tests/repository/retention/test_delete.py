@@ -13,7 +13,7 @@ from bkctl.repository.retention.delete import plan_deletion
 from bkctl.repository.retention.prune import PrunePlan, execute_plan
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import claim, publish
-from tests.repository.retention.test_policy import ts
+from tests.support.repository.schedules import ts
 
 
 @pytest.fixture

@@ -18,9 +18,9 @@ from bkctl.repository.retention.prune import DirectoryKind, PrunePlan, execute_p
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import claim, publish, save
-from tests.repository.retention.test_policy import ts
 from tests.storage.clouds import CLOUDS, Endpoints
 from tests.storage.keeping import keeping
+from tests.support.repository.schedules import ts
 
 pytestmark = pytest.mark.xdist_group("object-stores")
 

@@ -2,41 +2,19 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from bkctl.codec.tso import compose
 from bkctl.repository.backup_dir.report import KeyRange, StoreSequence
 from bkctl.repository.catalog.chain import Chains
-from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, judge
+from tests.support.repository.schedules import HOUR, START, backup, fulls, ts
 from tests.support.soak import rounds
-
-START = datetime(2026, 1, 1, tzinfo=timezone.utc)
-HOUR = 3600
-
-
-def ts(hours: float) -> int:
-    """Return the TSO that is `hours` after the start of 2026."""
-    return compose(int((START + timedelta(hours=hours)).timestamp() * 1000))
-
-
-def backup(name: str, start: float | None, end: float, **other: object) -> BackupSummary:
-    """A backup from `start` (None for a full one) to `end`, in hours."""
-    facts = BackupFacts("txn", 0 if start is None else ts(start), ts(end), store_id=1, cluster_id=7)
-    fields = {field.name for field in structs.fields(BackupFacts)}
-    facts = structs.replace(facts, **{k: v for k, v in other.items() if k in fields})
-    rest = {k: v for k, v in other.items() if k not in fields}
-    summary = BackupSummary(name, BackupState.COMPLETE, "", None, facts, created=float(end))
-    return structs.replace(summary, **rest)
-
-
-def fulls(*ends: float) -> list[BackupSummary]:
-    return [backup(f"{end:g}", None, end) for end in ends]
 
 
 def kept(backups: list[BackupSummary], policy: RetentionPolicy) -> list[str]:
@@ -237,9 +215,9 @@ def test_no_kept_backup_loses_its_base(
     staying = kept(backups, policy)
     left = [backup for backup in backups if backup.name in staying]
     before, after = Chains("local:///r", backups), Chains("local:///r", left)
-    for backup in left:
-        assert before.is_orphan(backup) == after.is_orphan(backup)
-        base = before.base_of(backup)
+    for each in left:
+        assert before.is_orphan(each) == after.is_orphan(each)
+        base = before.base_of(each)
         assert base is None or base.name in staying
     assert restorable(left) == restorable(backups) & set(staying)
 
@@ -268,12 +246,12 @@ def test_the_newest_of_each_group_and_corrupt_backups_are_kept(
     staying = kept(backups, policy)
     usable = restorable(backups)
     newest: dict[RetentionGroup, int] = {}
-    for backup in backups:
-        if backup.name in usable:
-            group = RetentionGroup.of(backup)
-            newest[group] = max(newest.get(group, 0), backup.facts.end_ts or 0)
+    for each in backups:
+        if each.name in usable:
+            group = RetentionGroup.of(each)
+            newest[group] = max(newest.get(group, 0), each.facts.end_ts or 0)
         else:
-            assert backup.name in staying
+            assert each.name in staying
     for group, end in newest.items():
         assert any(
             b.name in staying and RetentionGroup.of(b) == group and b.facts.end_ts == end

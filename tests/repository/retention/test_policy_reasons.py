@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.repository.backup_dir.pins_tags import Marks
-from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope
+from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.repository.retention.policy import (
@@ -14,8 +14,9 @@ from bkctl.repository.retention.policy import (
     possible_bases,
     time_of,
 )
-from tests.repository.catalog.test_checks import corrupt
-from tests.repository.retention.test_policy import HOUR, START, backup, fulls, ts
+from tests.support.repository.filtered_backups import of_tables
+from tests.support.repository.findings import corrupt
+from tests.support.repository.schedules import HOUR, START, backup, fulls, ts
 
 LAST, MONTH = RetentionPolicy(last=1), 31 * 24 * HOUR
 UNREADABLE = {"state": BackupState.UNREADABLE, "remark": "it is archived"}
@@ -152,12 +153,6 @@ def test_minutes_are_taken_for_months_unless_a_schedule_is_that_frequent(ends, n
         assert found["1"][0] == "within 6mo of the newest backup"
         assert found["1"][1].startswith("--keep-within 6m means minutes")
     assert list(reasons(fulls(1, 9), RetentionPolicy(within=360), now=seconds(99))) == ["9"]
-
-
-def of_tables(end, *names, **more):
-    tables = tuple(ScopedTable(name[0], 1, name[1], ord(name[1])) for name in names)
-    scope = TableScope(tuple(sorted({name[0] for name in names})), tables)
-    return backup(f"{end}", None, end, br_tables=scope, **more)
 
 
 def test_each_table_of_br_keeps_its_newest_backup():

@@ -22,8 +22,8 @@ from bkctl.storage.base import Storage
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.repository.repositories import CONTENT, claim, publish, save
-from tests.repository.retention.test_policy import ts
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
+from tests.support.repository.schedules import ts
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.xdist_group("object-stores")

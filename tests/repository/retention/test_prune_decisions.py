@@ -17,10 +17,10 @@ from bkctl.repository.retention.policy import RetentionPolicy
 from bkctl.repository.retention.prune import DirectoryKind, execute_plan, plan_prune
 from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo
 from bkctl.storage.local import LocalStorage
-from tests.repository.catalog.test_checks import ROWS, corrupt
 from tests.repository.repositories import CONTENT, claim, publish, save
-from tests.repository.retention.test_policy import backup, ts
-from tests.repository.retention.test_policy_reasons import of_tables
+from tests.support.repository.filtered_backups import of_tables
+from tests.support.repository.findings import ROWS, corrupt
+from tests.support.repository.schedules import backup, ts
 
 LAST, NOW, DAY = RetentionPolicy(last=1), time.time(), 86400
 

@@ -32,17 +32,18 @@ from bkctl.ui.terminal import log
 from examples.make_store import END_TS, MID_TS, row_key
 from tests.maintain.merge.chains import take_chain
 from tests.remote.topology.host_jobs import exit_agent
-from tests.restore.cluster import test_preflight as raw
 from tests.restore.into_cluster import Archive, restore
-from tests.restore.tidb import test_run as tables
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.restore.raw_archives import archives
+from tests.support.restore.tables import HANDLES, expected_orders, in_use, made, rows_of
+from tests.support.restore.tables import restore as restore_tables
 from tests.support.soak import some
 from tests.support.ssh_hosts import USER, SshHosts
 
-made, archives = tables.made, raw.archives
+__all__ = ["archives", "made"]
 KEY = "0123456789abcdef" * 2
 
 
@@ -222,14 +223,14 @@ def test_a_backup_that_the_hosts_lack_passes_through_this_machine(
 
 @pytest.mark.thorough
 def test_tables_are_rewritten_on_the_hosts(made, on_hosts, tmp_path):
-    with tables.in_use(made, tmp_path) as (cluster, tidb, sql):
-        before = tables.rows_of(cluster.contents())
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        before = rows_of(cluster.contents())
         options = "--filter", "shop.orders", "--region-size", "1KiB", "--json"
-        done = tables.restore(made, cluster, sql, *on_hosts, *options)
+        done = restore_tables(made, cluster, sql, *on_hosts, *options)
         assert (done.code, done.document["through"]) == (0, "hosts"), done.stderr
-        assert [each["rows"] for each in done.document["tables"]] == [len(tables.HANDLES)]
-        expected = tables.expected_orders(tidb.tables["shop", "orders"]["id"])
-        assert tables.rows_of(cluster.contents()) == before | expected
+        assert [each["rows"] for each in done.document["tables"]] == [len(HANDLES)]
+        expected = expected_orders(tidb.tables["shop", "orders"]["id"])
+        assert rows_of(cluster.contents()) == before | expected
 
 
 @pytest.mark.thorough

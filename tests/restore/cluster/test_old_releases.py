@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.tidb.tablecodec import string_key
-from tests.restore.cluster.test_pd_settings import put_entry, statuses
 from tests.restore.into_cluster import Archive, restore
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
+from tests.support.restore.pd_settings import put_entry, statuses
 from tests.support.take_backup import backup
 from tests.tidb.stores import opened
 

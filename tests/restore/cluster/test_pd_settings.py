@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.restore.into_cluster import Archive, restore
-from tests.support.console import Outcome
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
+from tests.support.restore.pd_settings import put_entry, statuses
 from tests.support.take_backup import backup
-from tests.tidb.made import PUBLIC, MadeTidb, meta_key, name_of, partitioned
-from tests.tidb.settings.test_table_attributes import job
+from tests.support.tidb.ddl_jobs import job
+from tests.tidb.made import meta_key, name_of, partitioned
 from tests.tidb.stores import opened
 
 pytestmark = pytest.mark.usefixtures("at_once")
@@ -36,18 +34,6 @@ TABLE_SQL = [
     "ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 0;",
     "ALTER TABLE `test`.`fl``ash` CACHE;",
 ]
-
-
-def put_entry(tidb: MadeTidb, key: bytes, number: int, name: str, **options: Any) -> None:
-    """Store a resource group or a placement policy."""
-    field = b"%s:%d" % (b"Policy" if key == b"Policies" else b"RG", number)
-    document = {"id": number, "name": name_of(name), "state": PUBLIC, **options}
-    tidb.put(meta_key(key, field), b"\0" + json.dumps(document).encode())
-
-
-def statuses(outcome: Outcome) -> dict[str, str]:
-    items = outcome.document["settings"]["items"]
-    return {f"{each['kind']} {each['name']}": each["status"] for each in items}
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.confirm.shop import Shop
-from tests.confirm.test_run import night
+from tests.support.confirm.nights import night
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 

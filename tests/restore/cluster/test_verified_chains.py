@@ -10,14 +10,14 @@ from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import ExpectedSource
 from examples.tikv_store import TikvStore
-from tests.commands.restore.test_damage_report import made
-from tests.restore.cluster.test_changed_sums import KEYS, NIGHTS, chain, take_nights
 from tests.restore.into_cluster import Archive, restore
-from tests.restore.test_planted_bugs import plant
 from tests.support.br.log_writer import LogWriter
+from tests.support.commands.damaged_backups import made
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.real_stores import real_backups
+from tests.support.restore.bugs import plant
+from tests.support.restore.chains import KEYS, NIGHTS, chain, take_nights
 from tests.support.take_backup import backup, files_of
 from tests.tidb.made import row_v2
 

@@ -25,11 +25,11 @@ from bkctl.storage.limit import TokenBucket
 from bkctl.storage.local import LocalReader
 from bkctl.storage.url import parse_storage
 from tests.maintain.merge.chains import generated_chain
-from tests.restore.directory.test_run import CUTS, chain, full, restored
 from tests.storage.clouds import url_of
 from tests.storage.servers import gcs_server
 from tests.support.inline_execution import inline
 from tests.support.oracles import ROOT, require_tool
+from tests.support.restore.directories import CUTS, chain, full, restored
 from tests.support.soak import rounds
 from tests.support.take_backup import files_of
 

@@ -7,9 +7,9 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from bkctl.tidb.tablecodec import TablePart
-from tests.restore.overwrite.test_run import put_back, write
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
+from tests.support.restore.as_new import put_back, write
 from tests.support.take_backup import backup
 from tests.tidb.made import column, index, meta_key, name_of, number, row_key, row_v2
 from tests.tidb.stores import opened

@@ -8,10 +8,10 @@ import pytest
 from bkctl.clients.pd import PdClient
 from bkctl.restore.overwrite import run as as_new
 from bkctl.tidb.tablecodec import TablePart
-from tests.restore.overwrite.test_run import put_back, write
-from tests.restore.tidb.test_subscribers import LOG, feed
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
+from tests.support.restore.as_new import put_back, write
+from tests.support.restore.subscribers import LOG, feed
 from tests.support.take_backup import backup
 from tests.tidb.made import index, meta_key, number, row_key
 from tests.tidb.stores import opened

@@ -19,11 +19,11 @@ from bkctl.errors import CancelledError
 from bkctl.restore.overwrite import run as as_new
 from bkctl.restore.overwrite.schema_match import OverwriteScope
 from examples.tikv_store import TikvStore
-from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.records import Lock, encode_key
 from tests.support.inline_execution import inline
+from tests.support.restore.as_new import put_back, write
 from tests.support.soak import rounds
 from tests.support.take_backup import backup, whole
 from tests.tidb.stores import START_TS
@@ -38,22 +38,6 @@ _TROUBLE = (
 
 
 _BEFORE = {b"k%02d" % number: b"%d" % number * 200 for number in range(30)}
-
-
-def put_back(cluster: Cluster, *options: object) -> Outcome:
-    """Run `bkctl restore --as-new` on the cluster, from the newest backup in its repository."""
-    repository = cluster.store_path(1).parent / "r"
-    given = ("--pd", cluster.pd_address, "--storage", repository, "--progress", "none")
-    return bkctl("restore", "--as-new", *given, *options)
-
-
-def write(cluster: Cluster, pairs: dict[bytes, bytes | None]) -> None:
-    """Commit puts, and deletes where a value is None."""
-    for key, value in pairs.items():
-        if value is None:
-            cluster.delete(key)
-        else:
-            cluster.commit(key, cluster.now(), cluster.now(), value)
 
 
 def backed_up(folder: Path, pairs: dict[bytes, bytes]) -> None:

@@ -14,12 +14,12 @@ import pytest
 
 from bkctl.clients.kv.transaction import Transaction
 from bkctl.tidb.tablecodec import TablePart
-from tests.restore.overwrite.test_run import put_back, write
 from tests.support.br.archives import BrArchive, schema
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.handmade_backups import put
 from tests.support.inline_execution import inline
+from tests.support.restore.as_new import put_back, write
 from tests.support.take_backup import backup
 from tests.tidb.made import Json, column, index, meta_key, partitioned, row_key, table_info
 from tests.tidb.stores import keys_of, opened

@@ -9,12 +9,12 @@ import pytest
 
 from bkctl.clients.ingest.importing import Importer
 from bkctl.errors import ClusterError
-from tests.restore.tidb.test_resume import Site, running
-from tests.restore.tidb.test_run import Made
-from tests.restore.tidb.test_subscribers import LOG
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.inline_execution import inline
+from tests.support.restore.interruptions import Site, running
+from tests.support.restore.subscribers import LOG
+from tests.support.restore.tables import Made
 from tests.support.take_backup import backup
 from tests.tidb.made import (
     Json,

@@ -5,8 +5,8 @@ import pytest
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import DeniedError, UnreadableFileError
 from bkctl.tidb.tablecodec import hash_range
-from tests.restore.tidb.test_file_audit import made as made
-from tests.restore.tidb.test_run import in_use, restore
+from tests.support.restore.audited_tables import made as made
+from tests.support.restore.tables import in_use, restore
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once", "one_process")]
 

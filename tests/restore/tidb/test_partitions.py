@@ -14,10 +14,10 @@ from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.ddl import RANGE
 from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table, read_model
-from tests.restore.tidb.test_run import Made, in_use, restore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
+from tests.support.restore.tables import Made, in_use, restore
 from tests.support.take_backup import backup
 from tests.tidb.made import column, number, partitioned, row_key, row_v2, table_info
 from tests.tidb.stores import opened

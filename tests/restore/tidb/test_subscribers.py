@@ -1,6 +1,5 @@
 """A restore gives log backups and changefeeds the rows, and leaves the cluster as it found it."""
 
-import json
 import threading
 
 import pytest
@@ -9,25 +8,16 @@ from bkctl.clients.kv.transaction import Transaction
 from bkctl.errors import ClusterError, UsageError
 from bkctl.restore.tidb import complete_tables, load_methods
 from bkctl.restore.tidb import load as insert
-from tests.restore.tidb import test_run
-from tests.restore.tidb.test_run import expected_orders, in_use, restore, rows_of
 from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.sql import SqlProblem
+from tests.support.restore.subscribers import FEED, LOG, feed
+from tests.support.restore.tables import expected_orders, in_use, made, restore, rows_of
 from tests.tidb.made import number, row_key
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
-made = test_run.made
+__all__ = ["made"]
 
-LOG = {b"/tidb/br-stream/info/pitr": b"", b"/tidb/br-stream/ranges/pitr/t": b"u"}
 FILTERED_LOG = {b"/tidb/br-stream/info/pitr": b"", b"/tidb/br-stream/ranges/pitr/t1": b"t2"}
-FEED = b"/tidb/cdc/default/default/changefeed/info/standby"
-
-
-def feed(*rules, sink="mysql://standby", state="normal", events=None, exact_case=False, routes=()):
-    config = {"filter": {"rules": rules, "event-filters": events}, "case-sensitive": exact_case}
-    fields = "matcher", "target-schema", "target-table"
-    config["sink"] = {"dispatchers": [dict(zip(fields, each, strict=True)) for each in routes]}
-    return {FEED: json.dumps({"state": state, "sink-uri": sink, "config": config}).encode()}
 
 
 class Site:

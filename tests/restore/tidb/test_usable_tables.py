@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.restore.tidb.test_run import Made, in_use, restore
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
+from tests.support.restore.tables import Made, in_use, restore
 from tests.support.take_backup import backup
 from tests.tidb.made import column, name_of, number, row_key, row_v2
 from tests.tidb.stores import opened

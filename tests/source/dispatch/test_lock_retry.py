@@ -16,25 +16,8 @@ from bkctl.source.plan import replan
 from bkctl.source.plan import tidb_safe_point as stored_safe_point
 from bkctl.store.open_store import Source
 from examples.tikv_store import TikvStore
+from tests.support.source.clock import Time
 from tests.support.take_backup import Quiet, backup, files_of, request
-
-
-class Time:
-    """A fake clock that advances in `pause`, and then runs the actions in `due` up to that time."""
-
-    def __init__(self) -> None:
-        self.now = 0.0
-        self.due: list[tuple[float, object]] = []
-
-    def clock(self) -> float:
-        return self.now
-
-    def pause(self, seconds: float) -> None:
-        self.now += seconds
-        while self.due and self.due[0][0] <= self.now:
-            action = self.due.pop(0)[1]
-            assert callable(action)
-            action()
 
 
 def two_regions(tikv: TikvStore, folder: Path) -> None:

@@ -13,11 +13,11 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.source.locks import AskCluster, OnlineCluster, Timeout, resolve_locks
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from tests.source.dispatch.test_lock_retry import Time
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR
 from tests.support.fake_cluster.placement import CLUSTER_ID
 from tests.support.fake_cluster.records import Lock
+from tests.support.source.clock import Time
 
 
 def _range(number: int) -> BackupRange:

@@ -13,7 +13,7 @@ from bkctl.regions.region_map import whole_key_space
 from bkctl.source.dispatch.retry_gate import RetryGate
 from bkctl.source.locks import Ask, Timeout, wait_for_locks
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from tests.source.dispatch.test_lock_retry import Time
+from tests.support.source.clock import Time
 
 LOCK = BlockingLock(b"key", b"primary", 10)
 RANGE = BackupRange(whole_key_space().regions[0], b"", b"", is_raw=False)

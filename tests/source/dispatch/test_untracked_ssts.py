@@ -11,11 +11,11 @@ import pytest
 from bkctl.codec.log import TornTailError
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.format.manifest import read_manifest
-from tests.backup.test_pipeline import copy
-from tests.store.format.test_manifest import manifest_of
+from tests.support.backup.store_copies import copy
 from tests.support.generated_stores import generated_stores
 from tests.support.oracles import read_oracle
 from tests.support.soak import some
+from tests.support.store.manifests import manifest_of
 from tests.support.take_backup import backup
 
 pytestmark = pytest.mark.thorough

@@ -9,189 +9,44 @@ from __future__ import annotations
 
 import random
 import shutil
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import pytest
 from msgspec import structs
-from rocksdict import AccessType, Options, Rdict
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.codec.memcomparable import decode, encode
+from bkctl.codec.memcomparable import encode
 from bkctl.errors import UsageError
 from bkctl.keys import KeySet
 from bkctl.maintain.merge.merge import MergeRequest, merge
-from bkctl.regions.local_state import PeerState, encode_region_local_state, region_state_key
+from bkctl.regions.local_state import PeerState
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.read.chain_reader import BackupChoice
-from bkctl.restore.directory.run import RestoreResult, restore
-from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
 from bkctl.verify.against.comparison_plan import Against
 from bkctl.verify.level import Level
 from bkctl.verify.result import Verification
 from bkctl.verify.verifier import Verifier
-from examples.tikv_store import TikvStore
-from tests.support.open_store import KeptOpen
 from tests.support.soak import rounds
+from tests.support.source.coverage import (
+    HERE,
+    KEYS,
+    THERE,
+    Cluster,
+    _commit,
+    held,
+    new_cluster,
+    restored,
+    take_night,
+)
 from tests.support.take_backup import Quiet, backup, request, whole
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
 ROUNDS = rounds(2, soak=120)
-KEYS = [b"k%02d" % i for i in range(24)]
-HERE, THERE = Peer(1, 1), Peer(2, 2)
-
-
-@dataclass
-class Cluster(KeptOpen):
-    """A model of two stores, of which only the first has a RocksDB; `truth` has all commits."""
-
-    folder: Path
-    rng: random.Random
-    truth: dict[bytes, list[tuple[int, bytes | None]]] = field(default_factory=dict)
-    # What the first store has not applied, as it is away from it.
-    missed: list[tuple[bytes, int, bytes | None]] = field(default_factory=list)
-    regions: list[Region] = field(default_factory=list)
-    away: set[int] = field(default_factory=set)
-    applying: set[int] = field(default_factory=set)
-    ts: int = 100
-    next_id: int = 10
-
-    def tick(self) -> int:
-        self.ts += 10
-        return self.ts
-
-    def region_of(self, key: bytes) -> Region:
-        encoded = encode(key)
-        return next(
-            region
-            for region in self.regions
-            if region.start_key <= encoded and (not region.end_key or encoded < region.end_key)
-        )
-
-    def write_some(self) -> None:
-        """Commit random writes; this store misses those to Regions that it does not have now."""
-        for key in self.rng.sample(KEYS, self.rng.randint(1, len(KEYS))):
-            value = None if self.rng.random() < 0.3 else b"v%d" % self.ts
-            ts = self.tick()
-            self.truth.setdefault(key, []).append((ts, value))
-            if self.region_of(key).id in self.away | self.applying:
-                self.missed.append((key, ts, value))
-            else:
-                _commit(self.opened, key, ts, value)
-
-    def move(self) -> None:
-        """Split Regions and move them between the stores; returning Regions get missed writes."""
-        for _ in range(self.rng.randint(0, 2)):
-            self._split()
-        for region in self.regions:
-            chance = self.rng.random()
-            self.away.discard(region.id)
-            self.applying.discard(region.id)
-            if chance < 0.15:
-                self.away.add(region.id)
-            elif chance < 0.25:
-                self.applying.add(region.id)
-        self._catch_up()
-        self.write_states()
-
-    def _split(self) -> None:
-        key = self.rng.choice(KEYS[1:])
-        old = self.region_of(key)
-        if old.start_key == encode(key):
-            return
-        epoch = RegionEpoch(1, old.epoch.version + 1)
-        left = Region(old.id, old.start_key, encode(key), epoch, (HERE, THERE))
-        self.next_id += 1
-        right = Region(self.next_id, encode(key), old.end_key, epoch, (HERE, THERE))
-        self.regions.remove(old)
-        self.regions += [left, right]
-        for group in (self.away, self.applying):
-            if old.id in group:
-                group.add(right.id)
-
-    def _catch_up(self) -> None:
-        gone = self.away | self.applying
-        back = [each for each in self.missed if self.region_of(each[0]).id not in gone]
-        self.missed = [each for each in self.missed if each not in back]
-        for key, ts, value in back:
-            _commit(self.opened, key, ts, value)
-
-    def write_states(self) -> None:
-        self.put_states(dict.fromkeys(self.applying, PeerState.APPLYING))
-
-    def put_states(self, states: dict[int, PeerState]) -> None:
-        """Write each Region's RegionLocalState, which is Normal unless `states` has another."""
-        raft = self.opened._families["raft"]
-        for region in self.regions:
-            state = states.get(region.id, PeerState.NORMAL)
-            raft[region_state_key(region.id)] = encode_region_local_state(state, region)
-
-    def pd_map(self) -> list[Region]:
-        """Return the Regions with their current leaders, as PD would list them."""
-        return [
-            Region(r.id, r.start_key, r.end_key, r.epoch, r.peers, self._leader(r))
-            for r in self.regions
-        ]
-
-    def _leader(self, region: Region) -> Peer:
-        return THERE if region.id in self.away | self.applying else HERE
-
-    def as_of(self, ts: int) -> dict[bytes, bytes]:
-        state = {}
-        for key, versions in self.truth.items():
-            value = next((v for at, v in reversed(versions) if at <= ts), None)
-            if value is not None:
-                state[key] = value
-        return state
-
-
-def _commit(store: TikvStore, key: bytes, ts: int, value: bytes | None) -> None:
-    if value is None:
-        store.must_prewrite_delete(key, key, ts - 1)
-    else:
-        store.must_prewrite_put(key, value, key, ts - 1)
-    store.must_commit(key, ts - 1, ts)
-
-
-def new_cluster(path: Path, rng: random.Random) -> Cluster:
-    cluster = Cluster(path, rng)
-    cluster.regions = [Region(2, b"", b"", RegionEpoch(1, 1), (HERE, THERE))]
-    return cluster
-
-
-def held(path: Path, end_ts: int) -> dict[bytes, bytes]:
-    """Return the pairs visible at `end_ts` in a restored directory, read with RocksDB alone."""
-    families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path))}
-    access = AccessType.read_only(False)
-    db = Rdict(str(path), Options(raw_mode=True), column_families=families, access_type=access)
-    found: dict[bytes, bytes] = {}
-    seen: set[bytes] = set()
-    if "write" in families:
-        for data_key, record in db.get_column_family("write").items():
-            assert isinstance(data_key, bytes)
-            assert isinstance(record, bytes)
-            key = decode(data_key[1:-8])
-            commit_ts = int.from_bytes(data_key[-8:], "big") ^ ((1 << 64) - 1)
-            if key in seen or commit_ts > end_ts:
-                continue
-            seen.add(key)
-            if record[:1] == b"P":
-                found[key] = record[record.index(b"v", 1) + 2 :]
-    db.close()
-    return found
-
-
-def restored(
-    repository: Path, target: Path, name: str | None = None, **options: Any
-) -> RestoreResult:
-    choice = BackupChoice(parse_storage(str(repository)), name)
-    return restore(RestoreRequest(choice, target, **options))
 
 
 def verified(repository: Path, name: str, **options: Any) -> Verification:
@@ -216,31 +71,11 @@ def test_restored_data_matches_the_cluster(tmp_path: Path, seed: int) -> None:
         if rng.random() < 0.2:
             regions = [region for region in regions if region is not rng.choice(regions)]
         stale = fresh
-        report = _take(cluster, repository, regions, f"n{night}", allow_gaps=rng.random() < 0.7)
+        report = take_night(
+            cluster, repository, regions, f"n{night}", allow_gaps=rng.random() < 0.7
+        )
         if report.status == "ok":
             _check(cluster, repository, report, tmp_path / f"r{night}")
-
-
-def _take(
-    cluster: Cluster, repository: Path, regions: list[Region], name: str, **options: Any
-) -> Report:
-    region_map = RegionMap.build(regions)
-    report = backup(
-        cluster.store,
-        repository,
-        load_regions=lambda source: (region_map, []),
-        incremental=True,
-        end_ts=cluster.tick(),
-        name=name,
-        **options,
-    )
-    covered = KeySet.of(each.keys for each in report.covered or ())
-    assert KeySet.of(each.keys for each in report.uncovered) & covered == KeySet(())
-    if report.status != "ok":
-        assert report.errors
-        assert not (repository / name / "backupmeta").exists()
-        shutil.rmtree(repository / name, ignore_errors=True)
-    return report
 
 
 def _check(cluster: Cluster, repository: Path, report: Report, target: Path) -> None:
@@ -288,13 +123,13 @@ def cluster(tmp_path: Path) -> Cluster:
 def test_gap_in_the_region_map_fails_unless_gaps_are_allowed(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    report = _take(cluster, tmp_path / "repo", HALVES[:1], "b")
+    report = take_night(cluster, tmp_path / "repo", HALVES[:1], "b")
     assert report.status == "failed"
     assert [(e.kind, e.start_key, e.end_key) for e in report.errors] == [
         ("region_not_found", b"k12", b"")
     ]
     assert not (tmp_path / "repo" / "b").exists()
-    report = _take(cluster, tmp_path / "repo", HALVES[:1], "b", allow_gaps=True)
+    report = take_night(cluster, tmp_path / "repo", HALVES[:1], "b", allow_gaps=True)
     assert report.status == "ok"
     assert [each.keys.start_key for each in report.uncovered] == [b"k12"]
     assert [each.keys.end_key for each in report.covered or ()] == [b"k12"]
@@ -311,7 +146,7 @@ def test_gap_in_the_region_map_fails_unless_gaps_are_allowed(
 def test_a_map_that_the_store_contradicts_fails_those_ranges(
     cluster: Cluster, tmp_path: Path, regions: list[Region], kind: str
 ) -> None:
-    report = _take(cluster, tmp_path / "repo", regions, "b", allow_gaps=True)
+    report = take_night(cluster, tmp_path / "repo", regions, "b", allow_gaps=True)
     assert report.status != "ok"
     assert {error.kind for error in report.errors} == {kind}
 
@@ -328,7 +163,7 @@ def test_a_region_without_its_data_here_fails(
     cluster: Cluster, tmp_path: Path, state: PeerState, kind: str
 ) -> None:
     cluster.put_states({3: state})
-    report = _take(cluster, tmp_path / "repo", HALVES, "b", allow_gaps=True)
+    report = take_night(cluster, tmp_path / "repo", HALVES, "b", allow_gaps=True)
     assert [(error.region_id, error.kind) for error in report.errors] == [(3, kind)]
 
 
@@ -361,8 +196,8 @@ def test_backup_without_a_region_map_warns_of_missing_writes(
 
 def test_keys_missing_from_the_base_are_backed_up_in_full(cluster: Cluster, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
-    assert _take(cluster, repository, HALVES[:1], "n0", allow_gaps=True).total_kvs == 12
-    report = _take(cluster, repository, HALVES, "n1")
+    assert take_night(cluster, repository, HALVES[:1], "n0", allow_gaps=True).total_kvs == 12
+    report = take_night(cluster, repository, HALVES, "n1")
     assert report.status == "ok"
     assert report.total_kvs == 12
     assert [(each.keys.start_key, each.start_ts) for each in report.covered or ()] == [
@@ -382,14 +217,14 @@ def test_keys_missing_from_the_base_are_backed_up_in_full(cluster: Cluster, tmp_
 @pytest.mark.thorough
 def test_returning_region_replaces_its_older_data(cluster: Cluster, tmp_path: Path) -> None:
     repository = tmp_path / "repo"
-    assert _take(cluster, repository, HALVES, "n0").status == "ok"
-    gone = _take(cluster, repository, HALVES[:1], "n1", allow_gaps=True)
+    assert take_night(cluster, repository, HALVES, "n0").status == "ok"
+    gone = take_night(cluster, repository, HALVES[:1], "n1", allow_gaps=True)
     with pytest.raises(UsageError, match=r"n1 left out keys 6B3132 to the end.*--allow-gaps"):
         restored(repository, tmp_path / "refused", name="n1")
     _check(cluster, repository, gone, tmp_path / "r1")
     _commit(cluster.opened, b"k20", cluster.tick(), None)
     cluster.truth[b"k20"].append((cluster.ts, None))
-    report = _take(cluster, repository, HALVES, "n2")
+    report = take_night(cluster, repository, HALVES, "n2")
     _check(cluster, repository, report, tmp_path / "r2")
     assert b"k20" not in held(tmp_path / "r2", cluster.ts)
 

@@ -9,9 +9,9 @@ import pytest
 from bkctl.clients.settled_tso import SettledTso
 from bkctl.source.locks import OnlineCluster
 from bkctl.source.plan.absent_stores import describe_hung_stores, describe_stopped_stores
-from tests.source.plan.test_assignment import END_TS, KEYS, corrupt, make_stores
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.source.replicated_stores import END_TS, KEYS, corrupt, make_stores
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -5,9 +5,9 @@ import pytest
 from bkctl.source.plan import build_plan as base_stores
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
-from tests.raft.test_replica_selection_simulated import play
 from tests.support.backup_schedule import chain_shows
 from tests.support.inline_execution import at_once
+from tests.support.raft.rounds import play
 from tests.support.soak import some
 from tests.support.take_backup import backup, whole
 

@@ -13,11 +13,11 @@ from bkctl.backup.pipeline import take_backup
 from bkctl.codec.memcomparable import encode
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.report import Report
-from bkctl.store.format.manifest import read_manifest
 from examples.tikv_store import TikvStore
 from tests.backup.layered import LayeredStore
 from tests.store.titan.titan_store import TitanStore
 from tests.support.soak import rounds
+from tests.support.source.sst_files import sst_files
 from tests.support.take_backup import Quiet, backup, request
 from tests.tidb.stores import pairs_of
 
@@ -46,13 +46,6 @@ def hurt(path: Path, rng: random.Random) -> None:
     else:
         data[at : at + 4096] = bytes(len(data[at : at + 4096]))
     path.write_bytes(data)
-
-
-def sst_files(store: Path, *families: str) -> list[Path]:
-    """Return the SST files that the MANIFEST lists for `families`, or for all column families."""
-    manifest = next(store.glob("MANIFEST-*"))
-    live = read_manifest(manifest.read_bytes(), manifest).live_files
-    return [store / file.name for file in live if not families or file.family in families]
 
 
 @pytest.mark.thorough

@@ -8,10 +8,10 @@ import pytest
 
 from examples.tikv_store import TikvStore
 from tests.export.exported import QUIET, export, tables_in
-from tests.export.sources.test_from_stores import REGIONS
-from tests.restore.overwrite.test_run import put_back, write
 from tests.support.console import bkctl
+from tests.support.export.store_data import REGIONS
 from tests.support.fake_cluster.cluster import Cluster
+from tests.support.restore.as_new import put_back, write
 from tests.tidb.made import MadeTidb, number, row_key, row_v1
 from tests.tidb.stores import START_TS
 

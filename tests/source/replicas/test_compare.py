@@ -13,42 +13,15 @@ from tests.source.replicas.clusters import (
     make_cluster,
     records_of,
     row,
-    schemas,
     value_of,
 )
 from tests.support.backup_schedule import chain_shows
 from tests.support.console import bkctl
+from tests.support.source.comparisons import HISTORY, LOST, ROWS, backup, doctor, losing
 from tests.tidb.made import meta_key
 from tests.tidb.stores import pairs_of
 
 pytestmark = pytest.mark.usefixtures("one_process")
-
-HISTORY = [
-    *schemas(),
-    *((row(table, n), 20, value_of(b"%d" % n)) for table in (100, 101) for n in range(40)),
-    (row(101, 50), 30, value_of(b"long" * 100)),
-    (row(101, 51), 40, value_of(b"last")),
-]
-ROWS = {key: value for key, _, value in HISTORY}
-LOST = row(100, 25)
-
-
-def losing(*stores, key=LOST, ts=20, family="write"):
-    def change(store_id, records):
-        if store_id in stores:
-            del records[family, versioned_key(key, ts)]
-
-    return change
-
-
-def doctor(stores, *options):
-    done = bkctl("doctor", "--db", *stores, "--jobs", 1, "--json", *options)
-    return done.code, done.document
-
-
-def backup(stores, folder, name, *options):
-    where = "--storage", folder / "repo", "--name", name
-    return bkctl("backup", "--db", *stores, *where, "--jobs", 1, "--json", *options)
 
 
 def test_the_doctor_names_the_store_and_row_and_its_command_reads_the_majority(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.remote.topology.test_executor import run
 from tests.source.replicas.clusters import make_cluster
-from tests.source.replicas.test_compare import HISTORY, ROWS, losing
+from tests.support.remote.commands import run
+from tests.support.source.comparisons import HISTORY, ROWS, losing
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.stores import pairs_of
 

@@ -18,7 +18,6 @@ from bkctl.source.replica_comparison import compare_replicas
 from bkctl.source.replicas import digests
 from bkctl.store.open_store import SourceOptions
 from tests.cluster.stores import write_rocksdb
-from tests.raft.test_replica_selection_simulated import play
 from tests.source.replicas.clusters import (
     DROPPED,
     TABLES,
@@ -28,6 +27,7 @@ from tests.source.replicas.clusters import (
     schemas,
     visible,
 )
+from tests.support.raft.rounds import play
 from tests.support.soak import rounds
 
 pytestmark = pytest.mark.usefixtures("one_process")

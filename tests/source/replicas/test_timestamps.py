@@ -14,8 +14,8 @@ from bkctl.source import replica_comparison as compare
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.model.scope import Scope
 from tests.source.replicas.clusters import make_cluster, row, value_of
-from tests.source.replicas.test_compare import HISTORY, LOST, ROWS, backup, doctor, losing
 from tests.support.console import bkctl
+from tests.support.source.comparisons import HISTORY, LOST, ROWS, backup, doctor, losing
 from tests.tidb.made import row_v1
 from tests.tidb.stores import pairs_of
 

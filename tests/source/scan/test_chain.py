@@ -9,8 +9,8 @@ import pytest
 from pyarrow.parquet import read_table
 
 from bkctl.store.datadir.store_ident import API_V1
-from tests.backup.incremental.test_content_digests_raw import KEYS, Pairs, read_out, restored, take
 from tests.maintain.merge.chains import merged, report_of
+from tests.support.backup.raw_pairs import KEYS, Pairs, read_out, restored, take
 from tests.support.console import bkctl
 from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds

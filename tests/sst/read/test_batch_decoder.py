@@ -21,8 +21,8 @@ from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from bkctl.sst.write.block_encoder import encode_blocks
 from tests.sst.table_builder import encode_block, internal, varints
 from tests.support.soak import rounds
+from tests.support.sst.blocks import Record, block_of, prefix
 
-Record = tuple[bytes, int, int, bytes]
 user_key = st.binary(max_size=6) | st.builds(
     lambda count, tail: b"row" * count + tail, st.integers(0, 60), st.binary(max_size=3)
 )
@@ -32,13 +32,6 @@ records = st.lists(
     min_size=1,
     max_size=40,
 )
-
-
-def block_of(content: list[Record], interval: int) -> bytes:
-    ordered = sorted(content, key=lambda record: (record[0], -record[1]))
-    return encode_block(
-        [(internal(key, kind, number), value) for key, number, kind, value in ordered], interval
-    )
 
 
 def one_by_one(blocks: list[bytes]) -> tuple[list[bytes], list[int], list[bytes]]:
@@ -65,11 +58,6 @@ def test_a_batch_holds_the_records_of_its_blocks(contents: list[tuple[list[Recor
     assert by_columns(blocks) == one_by_one(blocks)
     counts = row_counts(decode_blocks(PlainBlocks.of(blocks)), PlainBlocks.of(blocks))
     assert counts.tolist() == [len(content) for content, _ in contents]
-
-
-def prefix(left: bytes, right: bytes) -> int:
-    shorter = min(len(left), len(right))
-    return next((i for i in range(shorter) if left[i] != right[i]), shorter)
 
 
 numbered = st.sampled_from([0, 1, 2, 255, 256, 257, 65_535]).map(lambda n: b"k%05d" % n)

@@ -12,7 +12,7 @@ from bkctl.sst.format.blocks import data_entries
 from bkctl.sst.read.batch_decoder import decode_blocks
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
-from tests.sst.read.test_batch_decoder import Record, block_of, prefix
+from tests.support.sst.blocks import Record, block_of, prefix
 
 timestamps = st.sampled_from([0, 1, 2, 255, 256, 1 << 32, (1 << 32) + 1, 1 << 62, (1 << 64) - 1])
 keys = st.builds(

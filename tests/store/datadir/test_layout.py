@@ -10,7 +10,7 @@ from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.store.datadir.layout import locate
 from tests.store.at_rest import encrypt_store, file_dict
-from tests.store.format.test_manifest import make_store
+from tests.support.store.manifests import make_store
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from bkctl.errors import SourceError
 from bkctl.store.encryption.kms import parse_data_key
 from bkctl.store.encryption.master_key import read_data_key
 from tests.store.at_rest import KEY_ID, EncryptedStore
-from tests.store.encryption.test_key_dict import configure, keys_of
+from tests.support.store.master_keys import configure, keys_of
 
 KEY = b" " + b"\xfb\xff" * 15 + b"\n"
 WRAPPED = b"wrapped \xff\x00 key"

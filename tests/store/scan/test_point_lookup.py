@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from bkctl.codec.strings import ByteStrings
 from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.store.db.database import Database
-from tests.store.scan.test_batch_scan import Store, by_rocksdb, delete_a_range, opened
 from tests.support.soak import rounds
+from tests.support.store.scanned_stores import Store, by_rocksdb, delete_a_range, opened
 
 keys = st.integers(0, 60).map(lambda n: b"row%04d" % n) | st.text(
     "r\0", min_size=1, max_size=4

@@ -15,7 +15,8 @@ from bkctl.store.db.database import Database
 from bkctl.store.scan import record_scan as row_scan
 from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.record_scan import RowScan
-from tests.store.scan.test_batch_scan import (
+from tests.support.soak import rounds
+from tests.support.store.scanned_stores import (
     Pairs,
     Store,
     add_a_wide_column,
@@ -24,7 +25,6 @@ from tests.store.scan.test_batch_scan import (
     opened,
     steps,
 )
-from tests.support.soak import rounds
 
 pytestmark = pytest.mark.thorough
 

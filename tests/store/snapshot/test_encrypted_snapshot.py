@@ -25,8 +25,8 @@ from tests.store.encrypted import (
     read,
     records_of,
 )
-from tests.store.test_open_store import listing
 from tests.support.soak import rounds
+from tests.support.store.files import listing
 
 pytestmark = pytest.mark.usefixtures("shared_memory")
 

@@ -20,7 +20,6 @@ from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot import encrypted_snapshot as encrypted_view
 from bkctl.store.snapshot import wal_replay as flush
-from tests.commands.backup.test_command_killed import wait_until_gone
 from tests.store.at_rest import encrypt_store
 from tests.store.encrypted import (
     fill,
@@ -30,6 +29,7 @@ from tests.store.encrypted import (
     records_of,
     secrets_of,
 )
+from tests.support.commands.processes import wait_until_gone
 
 pytestmark = pytest.mark.usefixtures("shared_memory")
 

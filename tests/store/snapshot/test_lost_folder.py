@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bkctl.codec.log import BLOCK_SIZE, split_into_blocks, write_records
+from bkctl.codec.log import BLOCK_SIZE, write_records
 from bkctl.errors import CorruptionError
-from bkctl.store.format.manifest_writer import without_files
 from bkctl.store.open_store import Source, SourceOptions
 from tests.store.at_rest import encrypt_store
 from tests.store.encrypted import options_of, read
-from tests.store.snapshot.test_damaged_tails import make_store
-from tests.store.snapshot.test_manifest_rescue import files_of, flip, manifest_of
+from tests.support.store.damaged_manifests import flip, manifest_of
+from tests.support.store.damaged_tails import make_store
+from tests.support.store.lost_folder import set_aside
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -25,18 +25,6 @@ pytestmark = pytest.mark.usefixtures("one_process")
 def write_records_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """Name the column family of the test records, which do not have TiKV's form."""
     monkeypatch.setattr("bkctl.store.rescue.set_aside.family_of_record", lambda key, value: "write")
-
-
-def set_aside(root: Path, path: Path, *, keeps_manifest: bool) -> Path:
-    """Move an SST file to `lost/`, and take it off the MANIFEST."""
-    lost, manifest = path.parent / "lost", manifest_of(root)
-    lost.mkdir()
-    if keeps_manifest:
-        shutil.copy(manifest, lost)
-    files = [each for each in files_of(root, "write") if each.name == path.name]
-    blocks = split_into_blocks(manifest.read_bytes())
-    manifest.write_bytes(b"".join(without_files(blocks, manifest, files)))
-    return path.rename(lost / path.name)
 
 
 @pytest.mark.parametrize("keeps_manifest", [False, True])

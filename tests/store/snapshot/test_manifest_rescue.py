@@ -14,29 +14,14 @@ from bkctl.codec.log import read_log, split_into_blocks
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.store.datadir.layout import locate, stores_in
 from bkctl.store.datadir.store_ident import IDENT_KEY
-from bkctl.store.format.manifest import LiveFile, read_manifest
+from bkctl.store.format.manifest import read_manifest
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from tests.store.at_rest import encrypt_store
 from tests.store.encrypted import fill, options_of, read
+from tests.support.store.damaged_manifests import files_of, flip, manifest_of
 
 REBUILD = "--skip-damaged --recovery rebuild"
-
-
-def manifest_of(store: Path) -> Path:
-    return store / "db" / (store / "db" / "CURRENT").read_text().strip()
-
-
-def files_of(store: Path, family: str) -> list[LiveFile]:
-    manifest = manifest_of(store)
-    state = read_manifest(manifest.read_bytes(), manifest)
-    return [file for file in state.live_files if file.family == family]
-
-
-def flip(path: Path, offset: int) -> None:
-    content = bytearray(path.read_bytes())
-    content[offset] ^= 0x55
-    path.write_bytes(content)
 
 
 def rebuilding(options: SourceOptions) -> SourceOptions:

@@ -23,9 +23,9 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.open_store import SourceOptions
 from tests.store.at_rest import encrypt_store
 from tests.store.encrypted import Records, options_of, records_of
-from tests.store.snapshot.test_damaged_tails import make_store
-from tests.store.snapshot.test_manifest_rescue import flip
 from tests.support import unlisted_files as unlist
+from tests.support.store.damaged_manifests import flip
+from tests.support.store.damaged_tails import make_store
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

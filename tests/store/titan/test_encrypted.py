@@ -18,10 +18,10 @@ from bkctl.store.scan import batch_scan as column_scan
 from bkctl.store.snapshot.encrypted_snapshot import EncryptedSnapshot
 from tests.store.at_rest import EncryptedStore, encrypt_store
 from tests.store.encrypted import plain_bytes_in
-from tests.store.titan.test_stores import NotAsColumns, assert_shows, made, many_values
 from tests.store.titan.titan_store import MANIFEST, TitanStore
 from tests.support.backup_model import History
 from tests.support.console import bkctl
+from tests.support.store.titan_stores import NotAsColumns, assert_shows, made, many_values
 
 BLOB = "db/titandb/000002.blob"
 SECRET = b"00137" * 20

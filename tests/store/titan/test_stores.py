@@ -25,7 +25,6 @@ from bkctl.errors import (
     StoreReadError,
     UnsupportedStoreError,
 )
-from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.mvcc.scan import default_cf_values as long_values
 from bkctl.mvcc.scan.raw_scan import RawLayout, RawScanner
@@ -36,40 +35,29 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.database import Database
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.scan import batch_scan as column_scan
-from bkctl.store.scan.decoded_blocks import UnreadableError
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.snapshot import held_files as pins
 from bkctl.store.snapshot.snapshot import StoreSnapshot
 from bkctl.store.titan import blobs
 from examples.tikv_store import TikvStore
-from tests.mvcc.scan.test_snapshot_scan import scan
-from tests.store.titan.blob_writer import LZ4, SNAPPY, ZSTD, BlobFileWriter, deleted, log, next_file
+from tests.store.titan.blob_writer import BlobFileWriter, deleted, log, next_file
 from tests.store.titan.titan_store import MANIFEST, TitanStore
 from tests.support.backup_model import History
 from tests.support.console import bkctl
 from tests.support.histories import histories
+from tests.support.mvcc.scans import scan
 from tests.support.soak import rounds
-
-DICTIONARY = b"".join(b"%05d" % i for i in range(300))
-FORMS: tuple[dict[str, object], ...] = (
-    {"version": 1, "codec": SNAPPY},
-    {"version": 2, "codec": LZ4},
-    {"version": 2, "codec": ZSTD, "dictionary": DICTIONARY},
-    {"codec": LZ4, "dictionary": DICTIONARY},
-    {"block_size": 4096},
-    {"codec": ZSTD},
+from tests.support.store.titan_stores import (
+    FORMS,
+    NotAsColumns,
+    assert_shows,
+    figures,
+    made,
+    many_values,
 )
-
 
 ROUNDS = rounds(25, soak=1000)
 EXAMPLES = rounds(3, soak=100)
-
-
-class NotAsColumns:
-    """A stand-in for the vectorized readers that always fails, to force the fallback readers."""
-
-    def __init__(self, *_: object) -> None:
-        raise UnreadableError("not as columns")
 
 
 @pytest.fixture(params=["columns", "lookups", "rows"])
@@ -85,33 +73,11 @@ def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(request.param)
 
 
-def figures(counted: Accounting) -> tuple[int, int, int]:
-    return counted.total_kvs, counted.total_bytes, counted.crc64xor
-
-
 @contextmanager
 def opened(store: Path) -> Iterator[Any]:
     """Open a snapshot of a store whose WAL is empty, without starting subprocesses."""
     with StoreSnapshot(locate(store)) as view:
         yield SimpleNamespace(db_dir=view.db_dir, path=view.source)
-
-
-def many_values(count: int = 300) -> History:
-    """Keys with values of many sizes, every third of which comes twice."""
-    history = History()
-    for i in range(count):
-        key = b"k%05d" % i
-        for ts in (10, 20)[: 1 + (i % 3 == 0)]:
-            history.must_prewrite_put(key, b"%05d" % (i + ts) * (40 + i * 7 % 400), key, ts)
-            history.must_commit(key, ts, ts + 1)
-    return history
-
-
-def made(path: Path, history: History, *, flush: bool = True, per_file: int = 100) -> Path:
-    store = TitanStore(path, per_file=per_file, forms=FORMS)
-    history.replay(store)
-    store.close(flush=flush)
-    return path
 
 
 @settings(max_examples=EXAMPLES, suppress_health_check=list(HealthCheck))
@@ -174,13 +140,6 @@ def test_rawkv_values_may_be_in_blob_files(way: str, tmp_path: Path) -> None:
             found |= zip(batch[0].trimmed(1, 0).tolist(), batch[1].tolist(), strict=True)
         assert found == pairs
         database.close()
-
-
-def assert_shows(history: History, source: Any, start_ts: int, end_ts: int) -> None:
-    expected = history.expected(start_ts, end_ts)
-    _, counted, default_kvs = scan(source, start_ts, end_ts)
-    assert figures(counted) == (expected.kvs, expected.bytes, expected.crc64xor)
-    assert default_kvs == expected.default_kvs
 
 
 def test_a_range_with_a_missing_blob_file_fails_and_names_the_file(tmp_path: Path) -> None:

@@ -22,8 +22,8 @@ from bkctl.repository.backup_dir.checkpoint import read_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.source.checkpoints import keep_finished
 from bkctl.storage.url import open_storage, parse_storage
-from tests.raft.test_replica_choice import replica_status
 from tests.support.console import bkctl
+from tests.support.raft.choices import replica_status
 from tests.support.take_backup import files_of
 from tests.system.compatibility.make import CIPHER
 from tests.system.compatibility.stored import RELEASES, Stored, scanned

@@ -12,11 +12,11 @@ from rocksdict import AccessType, BlockBasedOptions, Options, Rdict
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import split_versioned
 from bkctl.sst.read.reader import FileReader, SstReader
-from bkctl.store.format.manifest import read_manifest
 from tests.support.console import bkctl
 from tests.support.plain_readers import block_entries
 from tests.support.real_stores import unpack
 from tests.support.soak import some
+from tests.support.system.sst_files import sst_files
 from tests.tidb.stores import pairs_of
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
@@ -63,12 +63,6 @@ def damage_commits(db_dir: Path, raw_key: bytes) -> None:
                 if any(split_versioned(key)[0] == raw_key for key in keys):
                     data[offset + 5] ^= 1
         path.write_bytes(data)
-
-
-def sst_files(db_dir: Path, family: str) -> list[Path]:
-    manifest = db_dir / (db_dir / "CURRENT").read_text().strip()
-    files = read_manifest(manifest.read_bytes(), manifest).live_files
-    return [db_dir / file.name for file in files if file.family == family]
 
 
 @pytest.mark.parametrize("options", some(("--wait-locks", "1s"), soak=((),)))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.backup.parts.test_seal_real import figures
+from tests.support.backup.real_parts import figures
 from tests.support.console import bkctl
 from tests.support.real_stores import truth
 from tests.system.real_tikv.conftest import Unpacked

@@ -21,6 +21,7 @@ from tests.raft.raft_log.reference_reader import read_log
 from tests.support.console import bkctl
 from tests.support.real_stores import acked_writes, truth, unpack
 from tests.support.soak import rounds, some
+from tests.support.system.power_loss import cut, kv_log
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
@@ -40,16 +41,6 @@ def back_up(store: Path, name: str) -> tuple[int, Any, str]:
         "backup", "--db", store, "--region-map", "store", "--storage", repository, *options
     )
     return done.code, json.loads(done.stdout) if done.stdout else {}, done.stderr
-
-
-def kv_log(store: Path) -> Path:
-    """Return the newest WAL file of the KV RocksDB."""
-    return max((store / "db").glob("*.log"), key=lambda path: int(path.stem))
-
-
-def cut(path: Path, size: int) -> None:
-    with path.open("r+b") as file:
-        file.truncate(size)
 
 
 def test_writes_lost_from_the_wal_are_recovered_from_the_raft_log(tmp_path: Path) -> None:

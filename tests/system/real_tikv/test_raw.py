@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.tso import parse_timestamp
-from tests.source.worker.test_raw_range_api_v2 import held
 from tests.support.console import bkctl
 from tests.support.real_stores import raw_pairs, truth
 from tests.support.soak import some
+from tests.support.source.raw_histories import held
 from tests.system.real_tikv.conftest import Unpacked
 
 pytestmark = pytest.mark.thorough

@@ -14,9 +14,9 @@ from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
+from tests.support.tidb.unusual_tables import Backup, foreign_key, target
 from tests.tidb.made import index, name_of, number, row_key, row_v2, table_info
 from tests.tidb.stores import opened
-from tests.tidb.values.test_supported_features_commands import Backup, foreign_key, target
 
 pytestmark = pytest.mark.usefixtures("at_once")
 

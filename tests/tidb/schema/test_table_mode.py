@@ -20,9 +20,9 @@ from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
+from tests.support.tidb.unusual_tables import Backup, target
 from tests.tidb.made import column, index, meta_key, number, row_key, row_v2, table_info
 from tests.tidb.stores import opened
-from tests.tidb.values.test_supported_features_commands import Backup, target
 
 pytestmark = pytest.mark.usefixtures("at_once")
 

@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from bkctl.tidb.settings.table_attributes import read_attributes
+from tests.support.tidb.ddl_jobs import job
 from tests.tidb.made import Json, partitioned, table_info
 
 PLAIN = table_info(10, "t")
 PARTITIONED = table_info(20, "p", partition=partitioned([21, 22]))
-
-
-def job(kind: int, table: Json, query: str = "", table_id: int = 0, state: int = 6) -> bytes:
-    """Return a finished DDL job as TiDB 8.5 stores it; `table` is the schema after the job."""
-    document = {"id": 1, "type": kind, "table_id": table_id or table["id"], "state": state}
-    document |= {"raw_args": None, "query": query, "binlog": {"TableInfo": table}}
-    return json.dumps(document, separators=(",", ":")).encode()
 
 
 def replay(*jobs: bytes) -> tuple[dict[int, str], list[str]]:

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 
 from bkctl.codec.tso import to_datetime
 from tests.export.exported import export, tables_in
 from tests.support.br.log_writer import LogWriter
-from tests.support.console import Outcome, bkctl
-from tests.support.fake_cluster.cluster import Cluster
-from tests.support.fake_cluster.sql import SqlServer
+from tests.support.console import bkctl
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
-from tests.tidb.living import LivingTidb
+from tests.support.tidb.unusual_tables import Backup, foreign_key, target
 from tests.tidb.made import (
-    Json,
     MadeTidb,
     column,
     index,
@@ -40,17 +35,6 @@ pytestmark = pytest.mark.usefixtures("at_once")
 KEY = column(1, "id", 515, 8)
 HIGH = 10**19
 BACKUP_DAY = f"{to_datetime(START_TS):%Y-%m-%d}"
-
-
-class Backup(NamedTuple):
-    repository: Path
-    models: dict[str, Json]
-
-
-def foreign_key(name: str, version: int) -> Json:
-    columns = {"cols": [name_of("id")], "ref_cols": [name_of("id")]}
-    parent = {"ref_schema": name_of("shop"), "ref_table": name_of("plain")}
-    return {"fk_name": name_of(name), "on_delete": 2, "version": version, **columns, **parent}
 
 
 def write_tables(tidb: MadeTidb) -> None:
@@ -98,40 +82,6 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Backup:
         backup(directory / "store", directory / "backups", end_ts=end_ts, name="all")
     models = {name: info for (db, name), info in tidb.now.tables.items() if db == "shop"}
     return Backup(directory / "backups", models)
-
-
-class Target(NamedTuple):
-    """A stand-in cluster with a TiDB, and the backup to restore into it."""
-
-    made: Backup
-    cluster: Cluster
-    tidb: LivingTidb
-    sql: SqlServer
-
-    def restore(self, *tables: str, options: tuple[str, ...] = (), code: int = 0) -> Outcome:
-        filters = [word for each in tables for word in ("--filter", f"shop.{each}")]
-        where = ("--pd", self.cluster.pd_address, "--tidb", self.sql.address)
-        done = bkctl("restore", "--storage", self.made.repository, *where, *filters, *options)
-        assert done.code == code, done.stderr + done.stdout
-        return done
-
-    def sent(self, text: str) -> list[str]:
-        return [each for each in self.sql.statements if text in each]
-
-
-@contextmanager
-def target(
-    made: Backup, directory: Path, version: str = "8.5.0", **models: Json | None
-) -> Iterator[Target]:
-    """Yield a fake cluster with a TiDB, into which the backup `made` can be restored.
-
-    `models` overrides the TableInfo that TiDB creates, by table name; None rejects the table.
-    """
-    opened(directory / "store-1")[0].close()
-    with Cluster(directory, stores=1, version=version) as cluster:
-        tidb = LivingTidb(cluster, filter(None, (made.models | models).values()))
-        with SqlServer(tidb.answer) as sql:
-            yield Target(made, cluster, tidb, sql)
 
 
 def test_export_names_the_table_that_it_leaves_out(made: Backup, tmp_path: Path) -> None:

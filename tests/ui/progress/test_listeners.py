@@ -11,16 +11,10 @@ from bkctl.ui.progress.lines import QuietStream
 from bkctl.ui.progress.listeners import PlainListener, make_listener
 from bkctl.ui.progress.live import RichListener
 from bkctl.ui.terminal import log
+from tests.support.ui.listeners import Broken
 from tests.ui.runs import Clock, backup_range
 
 MODES = ["rich", "plain", "none"]
-
-
-class Broken(io.StringIO):
-    """An output stream whose reader has gone, like a broken pipe."""
-
-    def write(self, text: str) -> int:
-        raise BrokenPipeError(32, "Broken pipe")
 
 
 @pytest.fixture

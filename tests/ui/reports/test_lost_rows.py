@@ -9,11 +9,11 @@ import pytest
 from bkctl.keys import KeyRange, KeySet
 from bkctl.ui.terminal.keys import describe_ends, describe_key, with_names
 from examples.tikv_store import TikvStore
-from tests.source.plan.test_damaged_store import sst_files
 from tests.support.console import bkctl
 from tests.support.crashed_stores import Log, made, write
+from tests.support.source.sst_files import sst_files
+from tests.support.tidb.clustered_tables import clustered
 from tests.tidb.made import MadeTidb, number, row_key, row_v2
-from tests.tidb.ranges.test_row_ranges import clustered
 
 ROWS = [(a, b) for a in range(1, 5) for b in range(200, 400)]
 STORAGE = "--storage", "rescued"

@@ -11,7 +11,7 @@ import pytest
 
 from bkctl.ui.progress.lines import QuietStream
 from bkctl.ui.terminal import log
-from tests.ui.progress.test_listeners import Broken
+from tests.support.ui.listeners import Broken
 
 
 @pytest.fixture(autouse=True)

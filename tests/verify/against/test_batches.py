@@ -10,23 +10,9 @@ import pytest
 
 from bkctl.codec.sorted_strings import unequal
 from bkctl.codec.strings import ByteStrings
-from bkctl.verify.against.batches import Batch, sort_keys, without_identical
+from bkctl.verify.against.batches import sort_keys, without_identical
 from tests.support.soak import rounds
-
-Record = tuple[bytes, bytes]
-
-
-def batch_of(records: Iterable[Record]) -> Batch:
-    pairs = list(records)
-    return Batch(*(ByteStrings.of([pair[side] for pair in pairs]) for side in (0, 1)))
-
-
-def records_of(*batches: Batch) -> list[Record]:
-    return [
-        record
-        for batch in batches
-        for record in zip(batch.keys.tolist(), batch.values.tolist(), strict=True)
-    ]
+from tests.support.verify.batches import Record, batch_of, records_of
 
 
 def random_keys(rng: random.Random) -> list[bytes]:

@@ -14,7 +14,7 @@ from bkctl.verify.against.chain_feed import ChainFeed
 from bkctl.verify.against.compare_chain import visible_records
 from bkctl.verify.against.segments import SnapshotSpec
 from tests.support.soak import rounds
-from tests.verify.against.test_batches import Record, batch_of, records_of
+from tests.support.verify.batches import Record, batch_of, records_of
 
 IS_VISIBLE = partial(visible_records, SnapshotSpec(0, 100, is_raw=False))
 

@@ -31,7 +31,7 @@ from tests.support.handmade_backups import (
 )
 from tests.support.real_stores import raw_backup
 from tests.support.take_backup import backup, files_of
-from tests.verify.files.test_metadata import overwrite
+from tests.support.verify.altered_files import overwrite
 
 LONG = b"x" * 300
 

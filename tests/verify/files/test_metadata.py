@@ -23,6 +23,7 @@ from tests.support.real_stores import raw_backup
 from tests.support.soak import rounds
 from tests.support.stored_report import sealed
 from tests.support.take_backup import backup
+from tests.support.verify.altered_files import overwrite
 
 END = 1 << 62
 
@@ -50,12 +51,6 @@ def of(folder: Path) -> BackupDir:
 def change_meta(folder: Path, change: Callable[[BackupMeta], BackupMeta]) -> None:
     path = folder / "backupmeta"
     path.write_bytes(encode_meta(change(decode_meta(path.read_bytes(), "x"))))
-
-
-def overwrite(path: Path, content: bytes) -> None:
-    """Overwrite a file without truncating it, which would make the file system flush it at once."""
-    with path.open("r+b") as file:
-        file.write(content)
 
 
 def forget_hash(folder: Path) -> None:

@@ -12,33 +12,18 @@ from tests.support.console import bkctl
 from tests.support.handmade_backups import put
 from tests.support.row_faults import RealTable, write_archive
 from tests.support.soak import rounds
+from tests.support.verify.rows import ROWS, TABLE, definition, entry_key, row_key
 from tests.tidb import made
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
-TABLE, ROWS = 100, 200
 FAULTS = ("missing_entry", "missing_row", "wrong_entry", "extra_entry")
-
-
-def row_key(handle):
-    return made.row_key(TABLE, made.number(handle))
-
-
-def entry_key(value, handle):
-    return made.index_key(TABLE, 1, b"\3" + made.number(value) + b"\3" + made.number(handle))
 
 
 def intact(chance):
     values = {handle: chance.randrange(-(10**9), 10**9) for handle in range(1, ROWS + 1)}
     rows = {row_key(h): made.row_v2({1: struct.pack("<q", v)}) for h, v in values.items()}
     return values, rows, {entry_key(v, h): b"0" for h, v in values.items()}
-
-
-def definition():
-    index = {"id": 1, "idx_name": made.name_of("by_a"), "state": made.PUBLIC}
-    index["idx_cols"] = [{"name": made.name_of("a"), "offset": 0, "length": -1}]
-    table = {"id": TABLE, "name": made.name_of("orders"), "state": made.PUBLIC}
-    return table | {"cols": [made.column(1, "a", kind=8)], "index_info": [index]}
 
 
 def verify(folder, rows, entries, *options, next_id=ROWS + 1):

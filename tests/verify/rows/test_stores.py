@@ -13,15 +13,15 @@ from bkctl.mvcc.format.keys import encode_ts
 from bkctl.verify.rows import passes, stores
 from examples.tikv_store import TikvStore
 from tests.cluster.commands import Write
-from tests.remote.topology.test_executor import run
 from tests.support import crashed_stores
 from tests.support.backup_schedule import at
 from tests.support.console import bkctl
 from tests.support.crashed_stores import Log, collected, region, write
+from tests.support.remote.commands import run
 from tests.support.running_store import running
 from tests.support.ssh_hosts import SshHosts
+from tests.support.verify.rows import TABLE, definition, entry_key, row_key
 from tests.tidb import made
-from tests.verify.rows.test_backups import TABLE, definition, entry_key, row_key
 
 HANDLES = range(1, 6)
 FIRST_ROW = made.row_key(TABLE, b"")

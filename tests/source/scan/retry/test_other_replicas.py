@@ -4,9 +4,9 @@ import pytest
 
 from bkctl.mvcc.format.keys import versioned_key
 from examples.tikv_store import _Change
-from tests.raft.test_replica_selection import VOTERS, left_of, region_of
 from tests.store.titan.titan_store import TitanStore
 from tests.support.console import bkctl
+from tests.support.raft.replicas import VOTERS, left_of, region_of
 from tests.tidb.stores import pairs_of
 
 pytestmark = pytest.mark.thorough

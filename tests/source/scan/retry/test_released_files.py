@@ -23,7 +23,7 @@ from bkctl.source.dispatch.local_executor import backup_workers
 from bkctl.source.dispatch.needed_files import UnfinishedRanges
 from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan import run
-from bkctl.source.scan.retry import new_snapshots as rescan
+from bkctl.source.scan.retry import new_snapshots
 from bkctl.source.scan.retry.loop import retry_failures
 from bkctl.source.scan.retry.released_files import NewSnapshots, Renewals
 from bkctl.store.datadir.released_files import mark_released, mark_stopped
@@ -206,7 +206,7 @@ def test_a_release_while_opening_or_planning_brings_a_new_snapshot(
     release_in(monkeypatch, opening, "open_request")
     release_in(monkeypatch, opening, "plan_reads")
     release_in(monkeypatch, run, "prepare_lock_resolution")
-    release_in(monkeypatch, rescan, "open_for_retry")
+    release_in(monkeypatch, new_snapshots, "open_for_retry")
     report, notes = disturbed(store, 0, lambda _: None)
     assert notes == ["released; taking a new snapshot"] * 4
     assert_exact(report, store)

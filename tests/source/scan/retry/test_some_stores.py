@@ -23,14 +23,14 @@ from bkctl.remote.dask.remote import RemoteSource
 from bkctl.source import locks as lock_retry
 from bkctl.source import stores as opening
 from bkctl.source.results import RangeFailure
-from bkctl.source.scan.retry import new_snapshots as rescan
+from bkctl.source.scan.retry import new_snapshots
 from bkctl.source.scan.retry.some_stores import renumbered
 from tests.cluster import commands
 from tests.cluster.stores import FAMILIES
-from tests.remote.topology.test_executor import run
-from tests.source.plan import test_assignment
-from tests.source.plan.test_assignment import END_TS, ROWS, make_stores
 from tests.support.console import Outcome, bkctl
+from tests.support.remote.commands import run
+from tests.support.source import replicated_stores
+from tests.support.source.replicated_stores import END_TS, ROWS, make_stores
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.stores import pairs_of
 
@@ -158,7 +158,7 @@ def one_of_two_regions(monkeypatch):
     def region_of(*peers):
         return commands.Region(2, b"", encode(b"p"), 1, 1, peers)
 
-    monkeypatch.setattr(test_assignment, "region_of", region_of)
+    monkeypatch.setattr(replicated_stores, "region_of", region_of)
 
 
 @pytest.mark.parametrize("stores", ["local"], indirect=True)
@@ -184,13 +184,13 @@ def test_the_time_of_wait_locks_also_applies_while_the_stores_restart(
 def test_a_retry_reads_a_region_without_a_quorum_only_if_the_report_lists_it(
     stores: Stores, monkeypatch: pytest.MonkeyPatch, from_the_start: bool
 ) -> None:
-    plan_reads = rescan.plan_reads
+    plan_reads = new_snapshots.plan_reads
 
     def without_quorum(*arguments: Any) -> Any:
         read = plan_reads(*arguments)
         return replace(read, minority=tuple(each.region.id for each in read.plan.ranges))
 
-    for module in (rescan, opening) if from_the_start else (rescan,):
+    for module in (new_snapshots, opening) if from_the_start else (new_snapshots,):
         monkeypatch.setattr(module, "plan_reads", without_quorum)
     monkeypatch.setattr(lock_retry, "pause_for", lambda *_: stores.commit())
     for name in ("snapshot.snapshot", "datadir.store_tail"):
