@@ -135,19 +135,19 @@ bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --run
 # STORES is the directory of the benchmark's real stores. BKCTL_CLUSTER_BIN names the programs.
 # The production-shaped store has 98% of its full size, so that 20,000 open files are enough.
 STORES ?= dist/stores
-MEASURE := PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json --update
 
 bench-stores: $(STAMP)  ## write the benchmark's real stores
 	$(BIN)/python -m tests.integration.benchmark_stores "$(STORES)"
 
 bench-publish: $(STAMP) $(BASELINE)  ## measure the data of docs/benchmark.md, on a quiet machine
-	$(MEASURE) --db "real tables=$(STORES)/imported" --db "real tables in LZ4=$(STORES)/compacted" \
+	PYTHONDONTWRITEBYTECODE= REFSCAN="$(BASELINE)" $(BIN)/bkctl bench --output docs/benchmark.json \
+		--db "real tables=$(STORES)/imported" --db "real tables in LZ4=$(STORES)/compacted" \
 		--store own,versions --rows 3000000 --measure incremental,restore,verify,export,scan $(BENCH)
-	$(MEASURE) --store production --rows 19600000 --runs 1
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.bench.production "$(STORES)/production" \
+		--rows 19600000 --runs 1 --output docs/benchmark-production.json
 
 bench-docs: $(STAMP)  ## generate the figures of the benchmark page from that data
-	$(BIN)/bkctl bench --from docs/benchmark.json --chart docs/benchmark.svg \
-		--page docs/benchmark.md >/dev/null
+	$(BIN)/python -m tests.bench.page
 
 reference: $(STAMP)  ## generate docs/reference.md from the --help output
 	$(BIN)/python -m tests.docs.reference

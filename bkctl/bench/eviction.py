@@ -1,4 +1,4 @@
-"""Evict a benchmark's input files from the page cache, or load them into it."""
+"""Evict a benchmark's input files from the page cache."""
 
 from __future__ import annotations
 
@@ -35,20 +35,6 @@ def evict(directory: Path) -> None:
             f"{directory}: the files stay in memory, so --from-disk cannot be measured; put the "
             "store and --work-dir on a disk"
         )
-
-
-def load(directory: Path) -> None:
-    """Read every file under `directory` into the page cache; raise StorageError on failure."""
-    buffer = bytearray(1 << 20)
-    for path in filter(Path.is_file, directory.rglob("*")):
-        try:
-            with path.open("rb", buffering=0) as file:
-                while file.readinto(buffer):
-                    pass
-        except OSError as e:
-            raise StorageError(
-                f"{path}: cannot read the file ({os_error_reason(e)}); check its permissions"
-            ) from None
 
 
 def _evict_file(path: Path) -> bytes:

@@ -1,4 +1,4 @@
-"""Hold benchmark results, compute the speed ratios between tools, and convert to and from JSON.
+"""Hold benchmark results, compute the speed ratios between tools, and convert them to JSON.
 
     {"bkctl", "started_at", "machine": {…}, "runs", "peers": {"refscan": "…"}, "notes": ["…"],
      "from_disk", "stores": [{"name", "rows", "files", "size"}],
@@ -8,11 +8,7 @@
                   "cpu": {…},
                   "ratios": {"refscan": {"seconds": {"median", "min", "max"}, "wall": {…}}}}],
      "commands": [{"command", "store", "jobs", "kvs", "peak", "peaks", "wall": {…}, "cpu": {…},
-                   "relative_cpu"}],
-     "production": {"bkctl", "started_at", "machine": {…}, "from_disk", "baseline", "jobs",
-                    "shape": {"manifest", "files", "wal", "raft_log", "regions", "tables"},
-                    "unflushed", "steps": [{"step", "tool": "bkctl|baseline", "temporary", "peak",
-                                            "peaks", "wall": {…}, "cpu": {…}, "relative_cpu"}]}}
+                   "relative_cpu"}]}
 
 `seconds` is the duration that the tool itself reports, or null. `wall` is the elapsed time of the
 whole program, `cpu` the CPU time of all its processes, and `peak` the memory of the largest
@@ -21,10 +17,7 @@ compares the medians, and `min` and `max` compare the two runs of each round.
 
 `results` are backups, and `commands` are bkctl's other commands. `relative_cpu` is a command's CPU
 time per key-value pair, divided by that of a full backup. `kvs_per_second` and `bytes_per_second`
-are based on `seconds`, and so exclude start-up; the tables and the chart are based on `wall`.
-
-`production` is null unless the production-shaped store was measured. It may come from another run
-than the rest (--update). There, `relative_cpu` is a step's CPU time divided by the baseline's.
+are based on `seconds`, and so exclude start-up; the tables are based on `wall`.
 """
 
 from __future__ import annotations
@@ -32,22 +25,16 @@ from __future__ import annotations
 import json
 import statistics
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING
 
-from msgspec import Meta, Struct
-from msgspec.structs import asdict, replace
-
-from bkctl.bench.production.shape import StoreShape
-from bkctl.codec.json_struct import convert
-from bkctl.errors import UsageError
+from msgspec import Struct
+from msgspec.structs import asdict
 
 if TYPE_CHECKING:
     from bkctl.bench.measure import Measured
 
-BKCTL, BASELINE = "bkctl", "baseline"
-OPENING = "opening"
+BKCTL = "bkctl"
 FULL, INCREMENTAL, READ_ALL = "full", "incremental", "incremental_read_all"
-BACKUPS = (FULL, INCREMENTAL, READ_ALL)
 COPIES, RESTORE, VERIFY, EXPORT, SCAN = "copies", "restore", "verify", "export", "scan"
 OTHER_COMMANDS = (RESTORE, VERIFY, EXPORT, SCAN)
 MEASUREMENTS = (FULL, INCREMENTAL, COPIES, *OTHER_COMMANDS)
@@ -162,47 +149,6 @@ class BenchmarkStore(Struct, frozen=True):
     size: int
 
 
-class StepResult(Series, frozen=True):
-    """The measurements of a command on the production-shaped store.
-
-    `temporary` is the peak size of its temporary files in any run, in bytes.
-    """
-
-    step: str
-    tool: str
-    temporary: int
-
-
-class ProductionFindings(Struct, frozen=True):
-    """The results on the production-shaped store, with the circumstances of their run.
-
-    `baseline` is the version of the other bkctl that was measured, if any. `unflushed` is the size
-    of the WAL's writes that are not in SST files.
-    """
-
-    bkctl: str
-    started_at: str
-    machine: dict[str, str | int]
-    from_disk: bool
-    baseline: str | None
-    jobs: int
-    shape: StoreShape
-    unflushed: int
-    steps: tuple[StepResult, ...] = ()
-
-    def relative_cpu(self, result: StepResult) -> float | None:
-        """Return bkctl's CPU time for a step divided by the baseline's, if both ran it."""
-        for other in self.steps:
-            if (other.step, other.tool, result.tool) == (result.step, BASELINE, BKCTL):
-                return round(result.cpu.median / other.cpu.median, 4)
-        return None
-
-    def to_json_dict(self) -> dict[str, object]:
-        """Return the results in the form that the module docstring describes."""
-        steps = [_series_json(s) | {"relative_cpu": self.relative_cpu(s)} for s in self.steps]
-        return asdict(self) | {"shape": asdict(self.shape), "steps": steps}
-
-
 class Findings(Struct, frozen=True):
     """The complete results of a benchmark.
 
@@ -220,16 +166,6 @@ class Findings(Struct, frozen=True):
     results: tuple[Result, ...]
     commands: tuple[CommandResult, ...] = ()
     from_disk: bool = False
-    production: ProductionFindings | None = None
-
-    def over(self, earlier: Findings) -> Findings:
-        """Return these results, completed with the `earlier` results that were not measured again.
-
-        Results are replaced in two groups: those of `--store production`, and those of all other
-        stores.
-        """
-        others = self if self.stores else earlier
-        return replace(others, production=self.production or earlier.production)
 
     def of(self, store: BenchmarkStore) -> list[Result]:
         """Return the results that were measured on `store`."""
@@ -242,13 +178,7 @@ class Findings(Struct, frozen=True):
         """
         if result.tool != BKCTL:
             return []
-        return [_ratio(result, peer) for peer in self.results if _compares(result, peer)]
-
-    def baseline(self, result: Result, tool: str) -> Result | None:
-        """Return the result of `tool` that is comparable with a result of bkctl, or None."""
-        return next(
-            (each for each in self.results if each.tool == tool and _compares(result, each)), None
-        )
+        return [_ratio(result, peer) for peer in self.results if is_comparable(result, peer)]
 
     def reference_backup(self, store: str) -> Result | None:
         """Return the backup that the other commands on `store` are compared with.
@@ -291,16 +221,15 @@ class Findings(Struct, frozen=True):
             "stores": [asdict(store) for store in self.stores],
             "results": [self._result_json(each) for each in self.results],
             "commands": [self._command_json(each) for each in self.commands],
-            "production": self.production and self.production.to_json_dict(),
         }
 
     def _command_json(self, result: CommandResult) -> dict[str, object]:
         relative = self.relative_cpu(result)
-        return _series_json(result) | {"relative_cpu": relative and round(relative, 4)}
+        return series_json(result) | {"relative_cpu": relative and round(relative, 4)}
 
     def _result_json(self, result: Result) -> dict[str, object]:
         median = (result.seconds or result.wall).median
-        return _series_json(result) | {
+        return series_json(result) | {
             "kvs_per_second": None if result.kvs is None else round(result.kvs / median, 1),
             "bytes_per_second": round(result.plain_bytes / median, 1),
             "seconds": _times(result.seconds, [run.seconds for run in result.runs]),
@@ -314,103 +243,7 @@ class Findings(Struct, frozen=True):
         }
 
 
-class _StoredTimes(Struct, frozen=True):
-    runs: tuple[Annotated[float, Meta(gt=0)], ...]
-
-
-class _WrittenSeries(Struct, frozen=True, kw_only=True):
-    """Repeated runs in their JSON form, with one list of values per measurement."""
-
-    peaks: Annotated[tuple[int, ...], Meta(min_length=1)]
-    wall: _StoredTimes
-    cpu: _StoredTimes
-    seconds: _StoredTimes | None = None
-
-    def runs(self) -> tuple[BenchmarkRun, ...]:
-        """Return each run's measurements; raise ValueError if the lists differ in length."""
-        own = (None,) * len(self.peaks) if self.seconds is None else self.seconds.runs
-        columns = own, self.wall.runs, self.cpu.runs, self.peaks
-        if len(set(map(len, columns))) > 1:
-            raise ValueError(
-                "a benchmark result is invalid: it has different numbers of time measurements "
-                "and memory measurements"
-            )
-        return tuple(map(BenchmarkRun, *columns))
-
-
-class _WrittenResult(_WrittenSeries, frozen=True):
-    tool: str
-    store: str
-    backup: str
-    jobs: int
-    plain_bytes: int
-    size: int
-    codec: str | None = None
-    kvs: int | None = None
-
-    def result(self) -> Result:
-        """Convert this benchmark result from its JSON form; raise ValueError if it is invalid."""
-        if self.backup not in BACKUPS:
-            raise ValueError(
-                f"a benchmark result is invalid: the backup type {self.backup!r} is not one "
-                f"of {', '.join(BACKUPS)}"
-            )
-        facts = {name: getattr(self, name) for name in Result.__struct_fields__ if name != "runs"}
-        return Result(**facts, runs=self.runs())
-
-
-class _WrittenCommand(_WrittenSeries, frozen=True):
-    command: str
-    store: str
-    jobs: int
-    kvs: int
-
-    def result(self) -> CommandResult:
-        """Convert this result from its JSON form; raise ValueError if it is invalid."""
-        return CommandResult(self.command, self.store, self.jobs, self.kvs, runs=self.runs())
-
-
-class _WrittenStep(_WrittenSeries, frozen=True):
-    step: str
-    tool: str
-    temporary: int
-
-    def result(self) -> StepResult:
-        """Convert this result from its JSON form; raise ValueError if it is invalid."""
-        return StepResult(self.step, self.tool, self.temporary, runs=self.runs())
-
-
-class _WrittenProduction(Struct, frozen=True):
-    steps: Annotated[tuple[_WrittenStep, ...], Meta(min_length=1)]
-
-
-class _Written(Struct, frozen=True):
-    results: tuple[_WrittenResult, ...]
-    commands: tuple[_WrittenCommand, ...] = ()
-    production: _WrittenProduction | None = None
-
-
-def parse_findings(document: Any) -> Findings:
-    """Parse benchmark results from their JSON form. Raise UsageError if the document is invalid."""
-    try:
-        written = convert(document, _Written)
-        production = None
-        if written.production is not None:
-            production = replace(
-                convert(document["production"] | {"steps": ()}, ProductionFindings),
-                steps=tuple(each.result() for each in written.production.steps),
-            )
-        return replace(
-            convert(document | {"results": (), "commands": (), "production": None}, Findings),
-            production=production,
-            results=tuple(each.result() for each in written.results),
-            commands=tuple(each.result() for each in written.commands),
-        )
-    except ValueError as e:
-        raise UsageError(str(e)) from None
-
-
-def _compares(result: Result, peer: Result) -> bool:
+def is_comparable(result: Result, peer: Result) -> bool:
     """Return whether another tool's result is for the same store, settings and backup type."""
     if peer.tool == BKCTL or (peer.store, peer.jobs) != (result.store, result.jobs):
         return False
@@ -446,7 +279,8 @@ def _quotients(pairs: Sequence[tuple[float, float]]) -> Spread:
     return Spread(theirs / ours, of_rounds.min, of_rounds.max)
 
 
-def _series_json(series: Series) -> dict[str, object]:
+def series_json(series: Series) -> dict[str, object]:
+    """Return the fields of a result, with the times and the memory of its runs."""
     document = asdict(series)
     del document["runs"]
     return document | {

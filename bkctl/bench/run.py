@@ -28,24 +28,18 @@ from bkctl.bench.comparison import (
     contestants,
     find_peers,
 )
-from bkctl.bench.eviction import evict, load
+from bkctl.bench.eviction import evict
 from bkctl.bench.measure import CommandFailedError, run_bkctl, run_measured
 from bkctl.bench.other_commands import Command, commands
-from bkctl.bench.production.generate import make_production_store
-from bkctl.bench.production.shape import GeneratedFacts, StoreShape
-from bkctl.bench.production.steps import production_steps
 from bkctl.bench.results import (
     BKCTL,
     FULL,
     INCREMENTAL,
     OTHER_COMMANDS,
-    BenchmarkRun,
     BenchmarkStore,
     CommandResult,
     Findings,
-    ProductionFindings,
     Result,
-    StepResult,
 )
 from bkctl.bench.scores import Scores
 from bkctl.bench.stores import END_TS, INCREMENT_TS, StoreKind, make_store, region_map_of
@@ -58,7 +52,6 @@ from bkctl.store.datadir.layout import is_encrypted, is_in_use, locate
 _FOLDER = "bkctl-bench-"
 # Its subdirectories: that of the current run, and the backup that the other commands read.
 _RUN, _BACKUP = "run", "backup"
-_PRODUCTION = "production-shaped store"
 
 _Step = TypeVar("_Step")
 
@@ -92,17 +85,6 @@ class OwnStore(Struct, frozen=True):
     end_ts: int
 
 
-class Production(Struct, frozen=True):
-    """A request to benchmark a generated store that resembles a long-running, busy TiKV.
-
-    `kept` is the path and the recorded facts of such a store from an earlier run, or None to
-    generate a new store. `baseline` is another bkctl executable to compare with.
-    """
-
-    kept: tuple[Path, GeneratedFacts] | None = None
-    baseline: Path | None = None
-
-
 class BenchRequest(Struct, frozen=True):
     """The options of a benchmark. The existing stores in `own` come before the generated ones.
 
@@ -120,7 +102,6 @@ class BenchRequest(Struct, frozen=True):
     work_dir: Path | None = None
     keep: bool = False
     from_disk: bool = False
-    production: Production | None = None
 
 
 def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
@@ -134,16 +115,13 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
     started_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
     with _folder(request, watcher) as folder:
         bench = _Bench(request, watcher, folder)
-        production = None
-        if request.production is not None:
-            production = bench.measure_production(request.production, started_at)
         bench.measure_own()
         for kind in request.kinds:
             bench.measure_generated(kind)
         return Findings(
             bkctl=__version__,
             started_at=started_at,
-            machine=_machine(),
+            machine=describe_machine(),
             runs=request.runs,
             peers=bench.peer_versions(),
             notes=tuple(bench.notes),
@@ -151,7 +129,6 @@ def run_bench(request: BenchRequest, watcher: Watcher) -> Findings:
             results=tuple(bench.results),
             commands=tuple(bench.commands),
             from_disk=request.from_disk,
-            production=production,
         )
 
 
@@ -161,7 +138,7 @@ class _Bench:
     def __init__(self, request: BenchRequest, watcher: Watcher, folder: OwnedFolder) -> None:
         self._request, self._watcher, self._folder = request, watcher, folder.path
         self._owned = folder
-        peers = find_peers(request.measurements) if request.kinds or request.own else {}
+        peers = find_peers(request.measurements)
         self._peers = {name: path for name, path in peers.items() if path}
         self.notes = [f"{name} is not on this machine" for name in peers if name not in self._peers]
         self.stores: list[BenchmarkStore] = []
@@ -182,50 +159,6 @@ class _Bench:
         self._measure(self._subject(own), kind.total_rows(rows))
         if not self._request.keep:
             self._owned.remove_entries(path.name)
-
-    def measure_production(self, production: Production, started_at: str) -> ProductionFindings:
-        """Benchmark the production-shaped store, after generating it if necessary."""
-        request, baseline, jobs = self._request, production.baseline, max(self._request.jobs)
-        version = None if baseline is None else self._baseline_version(baseline)
-        path, facts = production.kept or self._generate_production()
-        commands = production_steps(path.absolute(), facts, jobs, baseline)
-        runs: list[list[tuple[BenchmarkRun, int]]] = [[] for _ in commands]
-        for step in self._rounds(_PRODUCTION, commands):
-            (evict if request.from_disk else load)(path)
-            with self._run_folder() as folder:
-                runs[commands.index(step)].append(step.run(folder))
-        if production.kept is None and not request.keep:
-            self._owned.remove_entries(path.name)
-        results = []
-        for step, outcomes in zip(commands, runs, strict=True):
-            measured, temporary = zip(*outcomes, strict=True)
-            results.append(StepResult(step.name, step.tool, max(temporary), runs=measured))
-        return ProductionFindings(
-            bkctl=__version__,
-            started_at=started_at,
-            machine=_machine(),
-            from_disk=request.from_disk,
-            baseline=version,
-            jobs=jobs,
-            shape=facts.shape,
-            unflushed=facts.unflushed,
-            steps=tuple(results),
-        )
-
-    def _generate_production(self) -> tuple[Path, GeneratedFacts]:
-        self._watcher.start_store(_PRODUCTION, 1)
-        self._watcher.step("making its files")
-        path = self._folder / "production"
-        return path, make_production_store(StoreShape.of(self._request.rows), END_TS, path)
-
-    def _baseline_version(self, program: Path) -> str:
-        version = self._first_line(BKCTL, program)
-        if not version.startswith(f"{BKCTL} "):
-            raise UsageError(
-                f"--baseline {program} does not print a version of bkctl; specify the executable "
-                "of another bkctl"
-            )
-        return version
 
     def _rounds(self, store: str, steps: Sequence[_Step]) -> Iterator[_Step]:
         """Yield each of the benchmark `steps` once per repetition, and report the progress."""
@@ -254,14 +187,11 @@ class _Bench:
         return {name: self._version(name) for name in self._peers if name in ran}
 
     def _version(self, name: str) -> str:
+        """Return the first line that a tool prints for --version, or "" if that fails."""
         if name == REFSCAN:
             return ""  # refscan would treat "--version" as a directory name.
-        return self._first_line(name, self._peers[name])
-
-    def _first_line(self, name: str, program: Path) -> str:
-        """Return the first line that a program prints for --version, or "" if that fails."""
         with contextlib.suppress(CommandFailedError):
-            command = [program, "--version"]
+            command = [self._peers[name], "--version"]
             lines = run_measured(name, command, self._folder).stdout.strip().splitlines()
             return lines[0] if lines else ""
         return ""
@@ -417,14 +347,14 @@ def _folder(request: BenchRequest, watcher: Watcher) -> Iterator[OwnedFolder]:
         yield owned
     finally:
         with owned, interrupts.handled_by(lambda signum, frame: None), contextlib.suppress(OSError):
-            if request.keep and (request.kinds or (path / "production").exists()):
+            if request.keep and request.kinds:
                 watcher.show_notice(f"the stores are kept in {path}; their --end-ts is {END_TS}")
                 owned.remove_entries(_RUN, _BACKUP)
             else:
                 owned.remove()
 
 
-def _machine() -> dict[str, str | int]:
+def describe_machine() -> dict[str, str | int]:
     """Return the operating system, processor, core count, memory and Python version."""
     return {
         "system": f"{platform.system()} {platform.release()}",

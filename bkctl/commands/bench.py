@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
-import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from bkctl.bench.results import MEASUREMENTS, parse_findings
+from bkctl.bench.results import MEASUREMENTS
 from bkctl.commands.framework import declare as options
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.raw_kv import Raw
@@ -19,13 +17,11 @@ from bkctl.commands.options.time_range import Window
 from bkctl.errors import UsageError
 from bkctl.process.events import Routine
 from bkctl.process.files.access import users_own_files
-from bkctl.process.files.small import read_small
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
     from bkctl.bench.progress import SilentWatcher
-    from bkctl.bench.results import Findings
-    from bkctl.bench.run import OwnStore, Production
+    from bkctl.bench.run import OwnStore
 
 HELP = """\
 Generates test stores, or uses the stores in --db, and backs them up several times with each codec
@@ -39,24 +35,20 @@ takes a few minutes and a few hundred MB of temporary files.
 A store in --db is only read, and should not be written to during the benchmark. Its incremental
 backups are measured if you specify --start-ts.
 
---store production measures what it costs to open a store that has been busy for months, with a
-large MANIFEST, WAL and Raft log. To measure such a store again, pass one that --keep left to --db.
-
 \b
 Example:
   bkctl bench
   bkctl bench --store short,long --codec all --runs 5 --json
   bkctl bench --db /var/lib/tikv --region-map store --start-ts -1h
   bkctl bench --db orders=/copies/tikv1 --store own,shop --measure verify,export --from-disk
-  bkctl bench --store production --baseline /opt/bkctl-0.6.0/bin/bkctl
-  bkctl bench --output bench.json --chart bench.svg
+  bkctl bench --output bench.json
 
 \b
 Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input;
 129/130/143 interrupted.
 """
 STORES = ("shop", "short", "long", "cold", "cold-long", "versions", "mixed", "regions", "raw")
-_OWN, _PRODUCTION, _ALL = "own", "production", "all"
+_OWN, _ALL = "own", "all"
 _CODECS = ("zstd", "lz4", "snappy", "none")
 _MAX_JOBS = 1024
 
@@ -70,9 +62,8 @@ Stores = Annotated[
             "TiDB tables with indexes), short (100-byte values), long (1 KiB values), cold and "
             "cold-long (the same two, zstd-compressed and without recent writes), versions "
             "(several versions per row), mixed (varying lengths), regions (many small Regions) "
-            "and raw (RawKV); 'all' stands for these. The kind 'production' has a large MANIFEST, "
-            "WAL and Raft log, and 'own' stands for the stores in --db. Default: 'own' if --db is "
-            "set, otherwise 'all'."
+            "and raw (RawKV); 'all' stands for these, and 'own' for the stores in --db. Default: "
+            "'own' if --db is set, otherwise 'all'."
         ),
     ),
 ]
@@ -85,8 +76,7 @@ Rows = Annotated[
         help=(
             "Number of rows to generate in each test store. Some kinds of store (see --store) "
             "get fewer rows: 1/2 of N for mixed, 1/3 for versions, 1/8 for long and cold-long, "
-            "and 1/10 for regions. shop gets N/3 orders, and about 1.1 N rows in all. For "
-            "production, N scales all sizes, and 20000000 gives the full size of 15 GiB."
+            "and 1/10 for regions. shop gets N/3 orders, and about 1.1 N rows in all."
         ),
     ),
 ]
@@ -137,17 +127,6 @@ FromDisk = Annotated[
         ),
     ),
 ]
-Baseline = Annotated[
-    str | None,
-    options.option(
-        "--baseline",
-        metavar="PROGRAM",
-        help=(
-            "Also open the production store with this other bkctl executable, such as an earlier "
-            "release, and compare the CPU times."
-        ),
-    ),
-]
 Keep = Annotated[
     bool, options.option("--keep", help="Keep the generated test stores after the benchmark.")
 ]
@@ -155,44 +134,6 @@ ResultsFile = Annotated[
     Path | None,
     options.option(
         "--output", metavar="FILE", help="Write the benchmark results to this JSON file."
-    ),
-]
-Update = Annotated[
-    bool,
-    options.option(
-        "--update",
-        help=(
-            "Keep the results of the production store in the --output file if only other stores "
-            "are measured, and those of the other stores if only it is measured."
-        ),
-    ),
-]
-Earlier = Annotated[
-    Path | None,
-    options.option(
-        "--from",
-        metavar="FILE",
-        help=(
-            "Show saved results instead of running the benchmark. FILE is a JSON file that an "
-            "earlier bkctl bench --output wrote."
-        ),
-    ),
-]
-Chart = Annotated[
-    Path | None,
-    options.option(
-        "--chart", metavar="FILE", help="Write a chart of the results to this SVG file."
-    ),
-]
-PageFile = Annotated[
-    Path | None,
-    options.option(
-        "--page",
-        metavar="FILE",
-        help=(
-            "Write the result tables into this existing Markdown file. They replace the text "
-            "between its 'bench: begin' and 'bench: end' HTML comments."
-        ),
     ),
 ]
 Db = Annotated[
@@ -217,41 +158,26 @@ def bench(
     jobs: JobCounts = "1,2",
     measure: Measure = _ALL,
     from_disk: FromDisk = False,
-    baseline: Baseline = None,
     db: Db = None,
     region_map: RegionMapFrom = None,
     window: Window,
     raw: Raw,
     work_dir: options.WorkDir = None,
     keep: Keep = False,
-    earlier: Earlier = None,
     output: ResultsFile = None,
-    update: Update = False,
-    chart: Chart = None,
-    page: PageFile = None,
     progress: options.Progress = options.ProgressMode.AUTO,
     answer: Output,
 ) -> None:
-    """Run `bkctl bench`: measure, or load saved measurements (--from), and print the results."""
+    """Run `bkctl bench`: measure, and print the results."""
     from bkctl.bench.run import BenchRequest, run_bench
     from bkctl.bench.stores import KINDS
+    from bkctl.bench.table import print_findings
 
-    for path in (output, chart, page):
-        _check_writable(path)
-    if page is not None:
-        _check_page(page)
-    if earlier is not None:
-        _show(_load(earlier), output, chart, page, as_json=answer.json)
-        return
-    if update and output is None:
-        raise UsageError("--update needs --output, the file whose results it updates")
-    kept = _load(output) if update and output is not None and output.exists() else None
-    known = [*STORES, _PRODUCTION, _OWN]
-    words = _chosen("--store", store, known) or ([_OWN] if db else list(STORES))
-    # "all" stands for the small generated stores only, so that it never reads a user's store.
+    _check_writable(output)
+    words = _chosen("--store", store, [*STORES, _OWN]) or ([_OWN] if db else list(STORES))
+    # "all" stands for the generated stores only, so that it never reads a user's store.
     named = words if store is None else _words(store)
     own = _own_stores(db, region_map, window, raw) if _OWN in named else ()
-    own, production = _production(own, _PRODUCTION in named, baseline)
     request = BenchRequest(
         kinds=tuple(kind for kind in KINDS if kind.word in words),
         own=own,
@@ -263,13 +189,16 @@ def bench(
         work_dir=work_dir,
         keep=keep,
         from_disk=from_disk,
-        production=production,
     )
     with _watcher(progress.value) as watcher:
         findings = run_bench(request, watcher)
-    _show(
-        findings if kept is None else findings.over(kept), output, chart, page, as_json=answer.json
-    )
+    if output is not None:
+        with users_own_files():
+            output.write_text(findings.to_json_text(), "utf-8")
+    if answer.json:
+        print_json(findings.to_json_dict())
+    else:
+        print_findings(Page.of_stdout(), findings)
 
 
 def _words(text: str | None) -> list[str]:
@@ -325,42 +254,6 @@ def _own_stores(
     )
 
 
-def _production(
-    own: Sequence[OwnStore], is_generated: bool, baseline: str | None
-) -> tuple[tuple[OwnStore, ...], Production | None]:
-    """Separate the store of `--store production` from the stores `own` that --db names.
-
-    Return (the ordinary stores, the request to measure the production store or None). That store is
-    either generated now (`is_generated`), or is in `own` because an earlier run kept it. `baseline`
-    is the value of --baseline.
-    """
-    from bkctl.bench.production.shape import description_of
-    from bkctl.bench.run import Production
-
-    kept = {each.db: facts for each in own if (facts := description_of(each.db))}
-    if len(kept) + is_generated > 1:
-        raise UsageError(
-            "only one production store can be measured in a run; specify either --store "
-            "production or one such store in --db"
-        )
-    if not kept and not is_generated:
-        if baseline is not None:
-            raise UsageError(
-                "--baseline applies only to a production store; add --store production"
-            )
-        return tuple(own), None
-    program = None
-    if baseline is not None:
-        if (found := shutil.which(os.path.expanduser(baseline))) is None:
-            raise UsageError(
-                f"--baseline {baseline} is not an executable program; specify the path of another "
-                "bkctl"
-            )
-        program = Path(found).absolute()
-    others = tuple(each for each in own if each.db not in kept)
-    return others, Production(next(iter(kept.items()), None), program)
-
-
 def _named_stores(values: Sequence[Path]) -> dict[str, Path]:
     """Parse the values of --db, each PATH or NAME=PATH, and return the paths by name."""
     from bkctl.bench.stores import KINDS
@@ -393,62 +286,3 @@ def _check_writable(path: Path | None) -> None:
         raise UsageError(
             f"{path}: cannot be written; specify a file in an existing, writable directory"
         )
-
-
-_MAX_READ = 64 << 20
-
-
-def _read(path: Path) -> str:
-    try:
-        return read_small(path, _MAX_READ).decode("utf-8")
-    except (OSError, ValueError) as e:
-        why = e.strerror if isinstance(e, OSError) else "not UTF-8"
-        raise UsageError(
-            f"{path}: cannot be read ({why}); check the file that --from, --output or --page names"
-        ) from None
-
-
-def _check_page(page: Path) -> None:
-    from bkctl.bench.table import BEGIN, END, parts
-
-    if parts(_read(page)) is None:
-        raise UsageError(
-            f"{page}: the --page file has no markers for the result tables; add the lines {BEGIN} "
-            f"and {END} where the tables should go"
-        )
-
-
-def _load(path: Path) -> Findings:
-    text = _read(path)
-    try:
-        return parse_findings(json.loads(text))
-    except ValueError:
-        raise UsageError(
-            f"{path}: the file is not valid JSON; specify a file that bkctl bench --output wrote"
-        ) from None
-    except UsageError as e:
-        raise UsageError(f"{path}: {e}; specify a file that bkctl bench --output wrote") from None
-
-
-def _show(
-    findings: Findings,
-    output: Path | None,
-    chart: Path | None,
-    page: Path | None,
-    *,
-    as_json: bool,
-) -> None:
-    from bkctl.bench.chart import draw
-    from bkctl.bench.table import print_findings, put_into
-
-    with users_own_files():
-        if output is not None:
-            output.write_text(findings.to_json_text(), "utf-8")
-        if chart is not None:
-            chart.write_text(draw(findings), "utf-8")
-        if page is not None:
-            page.write_text(put_into(_read(page), findings), "utf-8")
-    if as_json:
-        print_json(findings.to_json_dict())
-    else:
-        print_findings(Page.of_stdout(), findings)

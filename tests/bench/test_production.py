@@ -12,19 +12,22 @@ from msgspec.structs import astuple, replace
 from rocksdict import Options, Rdict
 
 from bkctl.bench.measure import Measured
-from bkctl.bench.production import raft_files
-from bkctl.bench.production.generate import make_production_store
-from bkctl.bench.production.shape import FULL_ROWS, GeneratedFacts, StoreShape, description_of
-from bkctl.bench.production.stencil import INDEXES, FieldEncoding, Stencil, StencilField
-from bkctl.bench.production.steps import PeakSpace, production_steps
-from bkctl.bench.production.tables import make_regions
-from bkctl.bench.production.workload import Workload
 from bkctl.bench.stores import END_TS
 from bkctl.codec.proto import eraftpb_pb2, raft_cmdpb_pb2
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import BkctlError, StorageError, UsageError
 from bkctl.store.build.create import TIKV_FAMILIES
 from bkctl.store.format.wal_batch import puts
+from tests.bench.peers import write_script
+from tests.bench.production import raft_files
+from tests.bench.production.__main__ import main
+from tests.bench.production.generate import make_production_store
+from tests.bench.production.results import parse_production
+from tests.bench.production.shape import FULL_ROWS, GeneratedFacts, StoreShape, description_of
+from tests.bench.production.stencil import INDEXES, FieldEncoding, Stencil, StencilField
+from tests.bench.production.steps import PeakSpace, production_steps
+from tests.bench.production.tables import make_regions
+from tests.bench.production.workload import Workload
 from tests.support.console import bkctl
 
 SHAPE = StoreShape.of(1)
@@ -141,6 +144,40 @@ def test_some_rows_are_only_in_the_raft_log(store: Path, facts: GeneratedFacts) 
     assert opening.answer(whole.document) == facts.table_content
     applied = bkctl(*opening.arguments, "--json", "--raft-log", "ignore")
     assert applied.document["total_kvs"] < facts.table_content.kvs
+
+
+@pytest.mark.thorough
+def test_a_new_store_is_measured_and_compared_with_a_baseline(tmp_path, monkeypatch, capsys):
+    older = write_script(tmp_path / "older", "echo bkctl 0.1.0\n")
+
+    def measured(name, command, *others):
+        is_baseline = command[0] == older
+        done = bkctl(*command[1 if is_baseline else 3 :])
+        assert done.code == 0, done.stderr
+        return Measured(1.0, 8.0 if is_baseline else 2.0, 10 << 20, done.stdout)
+
+    monkeypatch.setattr("bkctl.bench.measure.run_measured", measured)
+    store, output = tmp_path / "stores" / "new", tmp_path / "results.json"
+    options = "--rows", 1, "--runs", 1, "--jobs", 1, "--baseline", older, "--output", output
+    main([str(each) for each in (store, *options)])
+    document = json.loads(output.read_text())
+    assert [(s["step"], s["tool"], s["relative_cpu"]) for s in document["steps"]] == [
+        ("opening", "bkctl", 0.25),
+        ("opening", "baseline", None),
+        ("full backup", "bkctl", None),
+        ("export of one table", "bkctl", None),
+    ]
+    findings, printed = parse_production(document), capsys.readouterr().out
+    assert findings.shape == description_of(store).shape
+    assert printed == findings.markdown()
+    assert "| opening | baseline: bkctl 0.1.0 | 1 | 8.0 | 1.0 | 10 |" in printed
+    assert list(store.parent.iterdir()) == [store]
+
+
+def test_another_directory_is_not_taken_for_a_generated_store(tmp_path, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        main([str(tmp_path)])
+    assert "is not a completely generated store" in capsys.readouterr().err
 
 
 def test_a_wrong_answer_stops_the_benchmark(

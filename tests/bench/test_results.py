@@ -2,21 +2,59 @@ from __future__ import annotations
 
 import copy
 import json
+import shutil
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
 import pytest
 
-from bkctl.bench.chart import draw
-from bkctl.bench.results import (
-    Findings,
-    parse_findings,
+from bkctl.bench.results import BenchmarkRun, BenchmarkStore, CommandResult, Findings, Result
+from tests.bench.chart import draw
+from tests.bench.page import BEGIN, DOCS, END, markdown, put_into, write_page
+from tests.bench.production.results import parse_production
+from tests.bench.saved_results import parse_findings
+
+PRODUCTION = parse_production(json.loads((DOCS / "benchmark-production.json").read_text()))
+
+
+def result(tool: str, times: list[float], **changes: Any) -> Result:
+    values: dict[str, Any] = {
+        "store": "short values",
+        "backup": "full",
+        "codec": "zstd",
+        "jobs": 1,
+        "kvs": 1000,
+        "plain_bytes": 4_000_000,
+        "size": 100,
+        "runs": tuple(BenchmarkRun(time, time + 1, time * 2, 5 << 20) for time in times),
+    }
+    return Result(tool=tool, **(values | changes))
+
+
+def without_own_time(times: list[float]) -> tuple[BenchmarkRun, ...]:
+    return tuple(BenchmarkRun(None, time, time, 1 << 20) for time in times)
+
+
+FINDINGS = Findings(
+    bkctl="1.2.3",
+    started_at="2026-11-23T10:15:00Z",
+    machine={"system": "Linux", "processor": "A <fast> one & more", "cores": 2, "memory": 1 << 30},
+    runs=3,
+    peers={"refscan": "", "tar": "tar 1"},
+    notes=("ldb is not on this machine",),
+    stores=(BenchmarkStore("short values", 1000, 3, 1 << 20),),
+    results=(
+        result("bkctl", [2.0, 1.0, 4.0]),
+        result("bkctl", [1.0, 1.0, 1.0], backup="incremental"),
+        result("refscan", [1.0, 2.0, 1.5]),
+        result("refscan", [1.0, 2.0, 1.5], jobs=2),
+        result("refscan", [1.0, 2.0, 1.5], codec="lz4"),
+        result("tar", [], codec=None, kvs=None, runs=without_own_time([6.0, 6.0, 6.0])),
+    ),
+    commands=(CommandResult("scan", "short values", 1, 100, runs=without_own_time([2.0] * 3)),),
 )
-from bkctl.bench.table import BEGIN, END, markdown, parts, put_into
-from bkctl.errors import UsageError
-from tests.support.bench.results import FINDINGS
-from tests.support.oracles import ROOT
 
 
 def test_ratios_compare_medians_and_give_the_range_over_rounds() -> None:
@@ -46,16 +84,14 @@ def test_results_survive_a_json_round_trip() -> None:
     assert document["commands"][0]["relative_cpu"] == (2.0 / 100) / (4.0 / 1000)
 
 
-def test_a_file_of_an_earlier_release_is_read() -> None:
-    document = json.loads(FINDINGS.to_json_text())
-    del document["commands"], document["from_disk"], document["production"]
-    assert parse_findings(document).results == FINDINGS.results
-
-
-def test_the_benchmark_page_shows_the_published_results() -> None:
-    findings = parse_findings(json.loads((ROOT / "docs/benchmark.json").read_text()))
-    page = (ROOT / "docs/benchmark.md").read_text()
-    assert put_into(page, findings) == page, "run `make bench-docs`"
+def test_the_benchmark_page_shows_the_published_results(tmp_path: Path) -> None:
+    for path in DOCS.glob("benchmark*.json"):
+        shutil.copy(path, tmp_path)
+    before, _, rest = (DOCS / "benchmark.md").read_text().partition(BEGIN)
+    (tmp_path / "benchmark.md").write_text(f"{before}{BEGIN}\n{END}{rest.partition(END)[2]}")
+    write_page(tmp_path)
+    for name in ("benchmark.md", "benchmark.svg"):
+        assert (tmp_path / name).read_text() == (DOCS / name).read_text(), "run `make bench-docs`"
 
 
 Damage = Callable[[dict[str, Any]], object]
@@ -82,13 +118,13 @@ Damage = Callable[[dict[str, Any]], object]
 def test_an_invalid_result_is_refused(damage: Damage) -> None:
     document = copy.deepcopy(json.loads(json.dumps(FINDINGS.to_json_dict())))
     damage(document)
-    with pytest.raises(UsageError):
+    with pytest.raises(ValueError, match=r"\w"):
         parse_findings(document)
 
 
 @pytest.mark.parametrize("document", [None, [], 1, "x"])
 def test_another_document_is_refused(document: object) -> None:
-    with pytest.raises(UsageError):
+    with pytest.raises(ValueError, match=r"\w"):
         parse_findings(document)
 
 
@@ -108,17 +144,18 @@ def test_a_chart_can_be_drawn_without_results() -> None:
 
 def test_tables_are_inserted_between_the_markers_of_a_page() -> None:
     page = f"# Title\n\n{BEGIN}\nold\n{END}\nrest\n"
-    once = put_into(page, FINDINGS)
+    once = put_into(page, FINDINGS, PRODUCTION)
     assert once.startswith(f"# Title\n\n{BEGIN}\n")
     assert once.endswith(f"{END}\nrest\n")
     assert "old" not in once
     assert "| short values | full | " in once
-    assert put_into(once, FINDINGS) == once
+    assert put_into(once, FINDINGS, PRODUCTION) == once
 
 
 @pytest.mark.parametrize("page", ["", BEGIN, f"{END}\n{BEGIN}\n"])
 def test_a_page_without_both_markers_cannot_take_a_table(page: str) -> None:
-    assert parts(page) is None
+    with pytest.raises(ValueError, match="the page needs the lines"):
+        put_into(page, FINDINGS, PRODUCTION)
 
 
 def test_markdown_compares_whole_processes_and_has_every_note() -> None:

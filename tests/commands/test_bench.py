@@ -7,20 +7,15 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 
 from bkctl.bench.measure import CommandFailedError, Measured, run_measured
-from bkctl.bench.production.generate import make_production_store
-from bkctl.bench.production.shape import StoreShape
-from bkctl.bench.results import parse_findings
-from bkctl.bench.stores import END_TS, KINDS
-from bkctl.bench.table import BEGIN, END, markdown
+from bkctl.bench.stores import KINDS
 from examples.make_store import make_store as make_sample
 from tests.bench.peers import StubBkctl, write_directory_peers, write_refscan, write_script
+from tests.bench.saved_results import parse_findings
 from tests.conftest import SampleStore
-from tests.support.bench.results import FINDINGS
 from tests.support.console import Outcome, bkctl
 from tests.support.oracles import bench_tool
 from tests.support.soak import some
@@ -121,10 +116,8 @@ def test_baselines_run_in_the_same_rounds_outside_the_store(
 ) -> None:
     write_directory_peers(peers)
     write_refscan(peers, StubBkctl.FULL, StubBkctl.INCREMENTAL)
-    output, chart = tmp_path / "bench.json", tmp_path / "bench.svg"
-    outcome = run(
-        *QUICK, "--runs", 2, "--store", "short", "--output", output, "--chart", chart
-    )  # fmt: skip
+    output = tmp_path / "bench.json"
+    outcome = run(*QUICK, "--runs", 2, "--store", "short", "--output", output)
     assert outcome.code == 0, outcome.stderr
     assert "short values: 40 rows" in outcome.stdout
     assert "/refscan" in outcome.stdout
@@ -147,7 +140,6 @@ def test_baselines_run_in_the_same_rounds_outside_the_store(
     assert document["peers"]["tar"] == "tar, not the real one"
     assert document["notes"] == []
     assert str(tmp_path) not in output.read_text()
-    ElementTree.fromstring(chart.read_text())
 
 
 @pytest.mark.usefixtures("stub")
@@ -331,17 +323,11 @@ def test_a_damaged_store_is_an_error(
         (["--codec", "gzip"], "--codec gzip: unknown value; choose from zstd"),
         (["--jobs", "1,x"], "--jobs 1,x is invalid; specify a comma-separated list"),
         (["--jobs", "0"], "--jobs 0 is invalid; specify a comma-separated list"),
-        (["--baseline", "x"], "--baseline applies only to a production store"),
-        (["--store", "production", "--baseline", "/x"], "--baseline /x is not an executable"),
-        (["--store", "production", "--baseline", "/bin/true"], "--baseline /bin/true does not"),
-        (["--update"], "--update needs --output"),
         (["--store", "own"], "--db is missing"),
         (["--measure", "speed"], "--measure speed: unknown value; choose from full"),
         (["--db", "a=/x", "--db", "a=/y"], "--db a=/y: another store is called a"),
         (["--db", "/nonexistent", "--region-map", "none"], "/nonexistent: no such directory"),
         (["--output", "/nonexistent/x"], "/nonexistent/x: cannot be written"),
-        (["--page", "/nonexistent/x"], "/nonexistent/x: cannot be written"),
-        (["--from", "/nonexistent/x"], "/nonexistent/x: cannot be read"),
         (
             ["--cf", "default", "--db", "/x", "--region-map", "none"],
             "--cf default applies only to RawKV",
@@ -353,43 +339,6 @@ def test_bad_input_is_one_line(run: Callable[..., Outcome], args: list[str], say
     assert outcome.code == 2
     last = outcome.stderr.splitlines()[-1]
     assert last.startswith(f"bkctl: {says}"), outcome.stderr
-
-
-@pytest.mark.thorough
-def test_a_kept_production_store_is_compared_with_a_baseline_and_joins_earlier_results(
-    run: Callable[..., Outcome], peers: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def measured(name: str, command: Sequence[object], *others: Any) -> Measured:
-        is_baseline = command[0] == peers / "older"
-        if command[-1] == "--version":
-            return Measured(1.0, 1.0, 1, "bkctl 0.1.0")
-        done = bkctl(*command[1 if is_baseline else 3 :])
-        assert done.code == 0, done.stderr
-        return Measured(1.0, 8.0 if is_baseline else 2.0, 10 << 20, done.stdout)
-
-    monkeypatch.setattr("bkctl.bench.measure.run_measured", measured)
-    monkeypatch.setattr("bkctl.bench.run.run_measured", measured)
-    (peers / "older").touch(0o755)
-    store, output = tmp_path / "store", tmp_path / "bench.json"
-    facts = make_production_store(StoreShape.of(1), END_TS, store)
-    output.write_text(FINDINGS.to_json_text())
-    outcome = run(*SMALL, "--db", store, "--baseline", "older", "--output", output, "--update")
-    assert outcome.code == 0, outcome.stderr
-    assert "baseline: bkctl 0.1.0" in outcome.stdout
-    document = json.loads(output.read_text())
-    assert [(s["step"], s["tool"], s["relative_cpu"]) for s in document["production"]["steps"]] == [
-        ("opening", "bkctl", 0.25),
-        ("opening", "baseline", None),
-        ("full backup", "bkctl", None),
-        ("export of one table", "bkctl", None),
-    ]
-    findings = parse_findings(document)
-    assert findings.production is not None
-    assert findings.production.shape == facts.shape
-    assert findings.results == FINDINGS.results
-    assert FINDINGS.over(findings) == findings
-    assert "| opening | bkctl | 1 | 2.0 | 1.0 | 10 |" in markdown(findings)
-    assert (store / "db" / "CURRENT").exists()
 
 
 def test_an_invalid_refscan_program(work: Path) -> None:
@@ -427,43 +376,6 @@ def test_stores_are_kept_where_asked(work: Path, peers: Path) -> None:
     assert f"the stores are kept in {folder}" in outcome.stderr
     assert (folder / "raw" / "CURRENT").exists()
     assert (folder / "raw.regions.json").exists()
-
-
-@pytest.mark.usefixtures("stub")
-def test_earlier_results_are_shown_and_drawn_again(
-    run: Callable[..., Outcome], tmp_path: Path
-) -> None:
-    first, page, chart = (tmp_path / name for name in ("first.json", "page.md", "chart.svg"))
-    page.write_text(f"# Page\n{BEGIN}\n{END}\n")
-    measured = run(*SMALL, "--store", "raw", "--output", first)
-    again = run("--from", first, "--page", page, "--chart", chart)
-    assert (again.code, again.stdout) == (0, measured.stdout)
-    assert "| raw | full | " in page.read_text()
-    assert "| scan --json | 1 | 10 | 1.00 | 1.00 | 10 | 4.0 |" in page.read_text()
-    ElementTree.fromstring(chart.read_text())
-    assert run("--from", first, "--json").document == json.loads(first.read_text())
-
-
-@pytest.mark.parametrize("text", ["", "{}", "[1]", "\xff", '{"bkctl": 1}'])
-def test_an_invalid_result_file_is_refused(
-    run: Callable[..., Outcome], tmp_path: Path, text: str
-) -> None:
-    path = tmp_path / "x.json"
-    path.write_bytes(text.encode("latin-1"))
-    outcome = run("--from", path)
-    assert outcome.code == 2
-    assert outcome.stderr.startswith(f"bkctl: {path}: ")
-    assert len(outcome.stderr.splitlines()) == 1
-
-
-def test_a_page_without_markers_is_refused_immediately(
-    run: Callable[..., Outcome], tmp_path: Path
-) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("# Page\n")
-    outcome = run(*QUICK, "--page", page)
-    assert outcome.code == 2
-    assert BEGIN in outcome.stderr
 
 
 @pytest.mark.usefixtures("stub")

@@ -25,10 +25,10 @@ ROUNDS = 3
 
 
 def generate(folder, rows):
-    from bkctl.bench.production.generate import make_production_store
-    from bkctl.bench.production.shape import StoreShape
-    from bkctl.bench.production.tables import make_regions
     from bkctl.bench.run import END_TS
+    from tests.bench.production.generate import make_production_store
+    from tests.bench.production.shape import StoreShape
+    from tests.bench.production.tables import make_regions
 
     shape = StoreShape.of(rows)
     make_production_store(shape, END_TS, folder / "busy")

@@ -15,13 +15,13 @@ from functools import cache
 
 from msgspec import Struct
 
-from bkctl.bench.production.shape import StoreShape
-from bkctl.bench.production.stencil import INDEXES
 from bkctl.bench.shop import schema
 from bkctl.bench.shop.schema import BIGINT, DATETIME, DECIMAL, KEY_FLAGS, TEXT, VARCHAR, ShopColumn
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import metapb_pb2
 from bkctl.tidb.tablecodec import hash_range, table_prefix
+from tests.bench.production.shape import StoreShape
+from tests.bench.production.stencil import INDEXES
 
 STORE_ID, TERM = 1, 9
 SHORT_VALUE_MAX = 255

@@ -24,18 +24,6 @@ from pathlib import Path
 import numpy as np
 from msgspec import Struct
 
-from bkctl.bench.production import raft_files, sst_files
-from bkctl.bench.production.history import (
-    FLUSH_ORDER,
-    MANIFEST_NUMBER,
-    OPTIONS_NUMBER,
-    ManifestHistory,
-    Wal,
-)
-from bkctl.bench.production.shape import GeneratedFacts, PairTotals, StoreShape
-from bkctl.bench.production.sst_files import ABOVE, BOTTOM, LevelWriter, Row, SstFile
-from bkctl.bench.production.tables import make_regions, table_id, table_name
-from bkctl.bench.production.workload import CLOCK, SEQUENCE, UPDATED_ROWS, Workload, index_counter
 from bkctl.codec.log import write_records
 from bkctl.codec.strings import I64
 from bkctl.codec.tso import compose
@@ -43,6 +31,18 @@ from bkctl.errors import StorageError
 from bkctl.process.shortage import os_error_reason, write_error_advice
 from bkctl.store.build.create import TIKV_FAMILIES, options_text
 from bkctl.tidb.tablecodec import table_of
+from tests.bench.production import raft_files, sst_files
+from tests.bench.production.history import (
+    FLUSH_ORDER,
+    MANIFEST_NUMBER,
+    OPTIONS_NUMBER,
+    ManifestHistory,
+    Wal,
+)
+from tests.bench.production.shape import GeneratedFacts, PairTotals, StoreShape
+from tests.bench.production.sst_files import ABOVE, BOTTOM, LevelWriter, Row, SstFile
+from tests.bench.production.tables import make_regions, table_id, table_name
+from tests.bench.production.workload import CLOCK, SEQUENCE, UPDATED_ROWS, Workload, index_counter
 
 _RUNS_PER_WAL, _WALS, _LEAST_WALS = 3, 43, 5
 _LEAST_RUN, _LARGEST_RUN = 64 << 10, 32 << 20

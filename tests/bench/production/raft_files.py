@@ -8,13 +8,13 @@ from zlib import crc32
 
 import lz4.block
 
-from bkctl.bench.production.stencil import Parts, StencilField, sized
-from bkctl.bench.production.tables import TERM, GeneratedRegion
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import encode_uvarint
 from bkctl.raft.raft_log.batch import CHECKSUM_SIZE, HEADER, LZ4, NONE
 from bkctl.raft.raft_log.log_file import MAGIC
+from tests.bench.production.stencil import Parts, StencilField, sized
+from tests.bench.production.tables import TERM, GeneratedRegion
 
 Batch = tuple[bytes, bytes]
 """The uncompressed entries and the items of a batch."""

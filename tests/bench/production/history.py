@@ -12,9 +12,9 @@ from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
 
-from bkctl.bench.production.sst_files import BOTTOM, SstFile
 from bkctl.codec.varint import encode_uvarint
 from bkctl.store.build.create import TIKV_FAMILIES
+from tests.bench.production.sst_files import BOTTOM, SstFile
 
 FLUSH_ORDER = ("default", "write", "lock")
 """The column families whose flushes started the newest WAL files, newest first."""

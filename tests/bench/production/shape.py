@@ -80,8 +80,7 @@ class GeneratedFacts(Struct, frozen=True):
 def description_of(store: Path) -> GeneratedFacts | None:
     """Read the sizes and expected contents that the generator saved in a store's directory.
 
-    Return None if `--store production` did not generate the store. Raise UsageError if the file
-    cannot be read.
+    Return None if it is not a generated store. Raise UsageError if the file cannot be read.
     """
     path = store / _DESCRIPTION
     if not os.path.exists(path):

@@ -18,9 +18,10 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.bench.measure import CommandFailedError, run_bkctl
-from bkctl.bench.production.shape import GeneratedFacts, PairTotals
-from bkctl.bench.results import BASELINE, BKCTL, OPENING, BenchmarkRun
+from bkctl.bench.results import BKCTL, BenchmarkRun
 from bkctl.errors import BkctlError
+from tests.bench.production.results import BASELINE, OPENING
+from tests.bench.production.shape import GeneratedFacts, PairTotals
 
 _LEAST_PAUSE = 0.05
 # Sampling takes at most this share of one core.

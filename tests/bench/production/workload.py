@@ -21,8 +21,13 @@ from itertools import accumulate
 import numpy as np
 from msgspec import Struct
 
-from bkctl.bench.production import raft_files
-from bkctl.bench.production.stencil import (
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.strings import I64
+from bkctl.codec.tso import compose
+from bkctl.codec.varint import encode_uvarint, encode_zigzag
+from bkctl.store.build.create import TIKV_FAMILIES
+from tests.bench.production import raft_files
+from tests.bench.production.stencil import (
     FieldEncoding,
     Parts,
     Stencil,
@@ -30,12 +35,7 @@ from bkctl.bench.production.stencil import (
     size_of,
     sized,
 )
-from bkctl.bench.production.tables import TERM, GeneratedRegion, make_note, row_head
-from bkctl.codec.memcomparable import encode
-from bkctl.codec.strings import I64
-from bkctl.codec.tso import compose
-from bkctl.codec.varint import encode_uvarint, encode_zigzag
-from bkctl.store.build.create import TIKV_FAMILIES
+from tests.bench.production.tables import TERM, GeneratedRegion, make_note, row_head
 
 CLOCK, SEQUENCE = 0, 1
 """The counters for the last timestamp and the last sequence number; see also `index_counter`."""

@@ -14,7 +14,13 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.bench.production.tables import (
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.proto import raft_serverpb_pb2
+from bkctl.codec.varint import encode_uvarint
+from bkctl.mvcc.format.keys import encode_ts
+from bkctl.sst.write.writer import Compression, SstWriter
+from bkctl.store.datadir.store_ident import IDENT_KEY
+from tests.bench.production.tables import (
     SHORT_VALUE_MAX,
     STORE_ID,
     TERM,
@@ -23,13 +29,7 @@ from bkctl.bench.production.tables import (
     meta_pairs,
     row_head,
 )
-from bkctl.bench.production.workload import GeneratedVersion, apply_state_key
-from bkctl.codec.memcomparable import encode
-from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.codec.varint import encode_uvarint
-from bkctl.mvcc.format.keys import encode_ts
-from bkctl.sst.write.writer import Compression, SstWriter
-from bkctl.store.datadir.store_ident import IDENT_KEY
+from tests.bench.production.workload import GeneratedVersion, apply_state_key
 
 BOTTOM, ABOVE = 6, 5
 OLD_ROWS, LONG_ROW_EVERY = 40, 5
