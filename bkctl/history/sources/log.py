@@ -41,7 +41,7 @@ from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
-from bkctl.pitr.replay.loss_signs import OVERRULING, SignFinder, settings_ids
+from bkctl.pitr.replay.loss_signs import OVERRULING, LossSign, SignFinder, settings_ids
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
@@ -133,7 +133,7 @@ class _LogHistory:
         base = LogBaseChain(storage, chain, values, lambda needed: self.schemas(needed)[1])
         window = LogWindow(log, self._replay_start, end_ts, work_dir)
         self._gaps = GapFinder(window, base, cluster)
-        self._signs = SignFinder(window, lambda: settings_ids(self.schemas(_SYSTEM)[1]))
+        self._signs: dict[int, SignFinder] = {}
         self._verdicts: dict[int, AuditResult] = {}
         self._overwritten: dict[int, bool] = {}
         self._ingested: dict[int, str] = {}
@@ -329,14 +329,23 @@ class _LogHistory:
                 yield KeyHistory(key, before, rest or versions, doubt)
 
     def _check_signs(self, keys: KeySet) -> None:
-        """Raise UsageError if files seem to be lost, and no backup has checked `keys`."""
+        """Raise UsageError if files seem to be lost after the last backup that checked `keys`."""
         if not (keys := keys - META_KEYS - self._gaps.passed(keys)):
             return
-        if (sign := self._signs.first(keys if self._audits_all else NO_KEYS)) is None:
+        if self._sign(keys, self._replay_start) is None:
             return
         self._announce(keys.ranges)
-        if keys - self._gaps.passed(keys) and not self._gaps.cross_check.backup:
+        # An undo reads up to the checkpoint, so a backup can check only the earlier part.
+        if sign := self._sign(keys, max(self._replay_start, self._gaps.checked_through(keys))):
             raise UsageError(f"{self._log.where}: {sign}. {OVERRULING}")
+
+    def _sign(self, keys: KeySet, after_ts: int) -> LossSign | None:
+        if after_ts not in self._signs:
+            self._signs[after_ts] = SignFinder(
+                LogWindow(self._log, after_ts, self.end_ts, self._work_dir),
+                lambda: settings_ids(self.schemas(_SYSTEM)[1]),
+            )
+        return self._signs[after_ts].first(keys if self._audits_all else NO_KEYS)
 
     def _check_base_has_writes(self, keys: KeySet) -> None:
         """Add a note if some writes to `keys` may be in neither the base backup nor the log."""

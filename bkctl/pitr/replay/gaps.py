@@ -154,6 +154,14 @@ class GapFinder:
         """How far later backups have checked the keys that were compared so far."""
         return self._later.cross_check(self._stated)
 
+    def checked_through(self, keys: KeySet) -> int:
+        """Return the time up to which later backups have checked the expected `keys`."""
+        if not keys - self.passed(keys):
+            return self._log.end_ts
+        # br backs up only some system tables, so the others count as checked with the user's.
+        found = self.cross_check, self._later.cross_check(keys)
+        return max(self._log.end_ts if each.backup else each.unchecked_after for each in found)
+
     def passed(self, keys: KeySet) -> KeySet:
         """Return those of `keys` that equal a backup from the selected time or later."""
         passed = self._compared.passed

@@ -32,7 +32,10 @@ from bkctl.repository.catalog.log_backup import METADATA_FOLDER
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, META_KEYS, TablePart, string_key
 
-OVERRULING = "If no file was deleted, take a backup now, so that bkctl can check the log against it"
+OVERRULING = (
+    "If no file was deleted, take a backup now; bkctl checks the log against it once the log has "
+    "reached its time"
+)
 DDL_JOB_TABLE = MAX_TABLE_ID - 2
 # TiDB creates mysql.tidb among its first tables.
 FIRST_TABLES = range(1, 20)
@@ -119,7 +122,8 @@ class SignFinder:
         """Yield the times without a renewal of the GC lease that no outage explains.
 
         After a restart of TiDB, the new leader writes its ID. After an outage of TiKV or PD, the
-        next part usually reaches back to the last renewal, or has no new resolved timestamp yet.
+        next part may reach back to the last renewal, or have no new resolved timestamp yet. If it
+        does neither, the log is the same as after a loss.
         """
         if self._ahead - max(self._log.range.start_ts, self._after - _LEASE_GAP) <= _LEASE_GAP:
             return
@@ -140,7 +144,7 @@ class SignFinder:
                 yield LossSign(
                     last,
                     f"it has no renewal of TiDB's GC lease until {format_ts(ts)}, although TiDB "
-                    "renews it every minute and was not restarted",
+                    "renews it every minute unless PD or TiKV is down",
                 )
 
     def _renewals(

@@ -138,3 +138,16 @@ def test_commands_refuse_until_a_backup_overrules_the_sign(tmp_path):
     scene.backup("later", 60, {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 2, 2: 2}})
     changes = "changes", *source, "--start-ts", 10, "--end-ts", 50, "--filter", "shop.plain"
     assert [bkctl(*changes).code, bkctl(*restore, tmp_path / "c").code] == [0, 0]
+
+
+@pytest.mark.parametrize(("backup_ts", "code"), [(15, 2), (60, 0)])
+def test_a_backup_after_the_sign_overrules_it_for_a_history_up_to_the_checkpoint(
+    tmp_path, backup_ts, code
+):
+    scene = Scene(tmp_path)
+    scene.log.put(VERSION, b"7", 19, 20)
+    scene.log.put(VERSION, b"9", 29, 30)
+    scene.backup("later", backup_ts, {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 2, 2: 2}})
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(100)
+    outcome = bkctl("changes", *source, "--start-ts", 10, "--filter", "shop.plain")
+    assert outcome.code == code, outcome.stderr
