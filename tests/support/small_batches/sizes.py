@@ -183,7 +183,7 @@ source.dispatch.split_ranges _PIECES_PER_JOB _LAST_PIECES_PER_JOB _SECTIONS_PER_
 source.dispatch.untracked_ssts _SAMPLED_BLOCKS
 source.plan.store_kind _SHOWN_BYTES
 source.scan.range_sizes _MIN_RENEWED_PIECE_SIZE
-source.scan.renewal _PIECES_PER_STALL
+source.scan.retry.released_files _PIECES_PER_STALL
 store.format.wal_chunks CHUNK_SIZE
 store.format.wal_reader _MAX_BATCH
 store.rescue.remains _LAST_BLOCKS
