@@ -26,6 +26,7 @@ from bkctl.store.format.manifest import MAX_BYTES
 if TYPE_CHECKING:
     from bkctl.store.encryption.decrypted import FileKey
 
+_PROC = Path("/proc")
 _MAX_CURRENT = 4096
 _PIECE = 1 << 20
 _UNTESTED_LOCK = IO_ERRNOS | DENIED_ERRNOS | SHORTAGE_ERRNOS
@@ -114,13 +115,18 @@ def describe_size(path: Path | str, found: int, listed: int) -> str:
     return f"{path}: wrong file size: the file is {found} bytes, the MANIFEST says {listed}"
 
 
+def descriptor_path(descriptor: int) -> Path:
+    """Return the path by which other processes can open this one's file, if /proc is mounted."""
+    return _PROC / str(os.getpid()) / "fd" / str(descriptor)
+
+
 def link_open(link: Path, descriptor: int, original: Path) -> None:
     """Create a link at `link` to a store file that this process has open as `descriptor`.
 
     The link is a symlink into /proc. Without /proc, it is a hard link to the file's path
     `original`.
     """
-    target = Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+    target = descriptor_path(descriptor)
     if exists(target):
         link.symlink_to(target)
         return

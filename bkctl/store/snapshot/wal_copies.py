@@ -33,7 +33,7 @@ from bkctl.store.format.wal_reader import (
 )
 from bkctl.store.format.wal_salvage import GapStart, find_gap, valid_batches
 from bkctl.store.snapshot.open_file import OpenFile
-from bkctl.store.snapshot.wal_filtering import LogFilter, ParallelFilters, SharedFile
+from bkctl.store.snapshot.wal_filtering import LogFilter, ParallelFilters, SharedFile, can_share
 from bkctl.store.snapshot.wal_tables import Conversion, convert_logs, remove_tables
 from bkctl.store.titan.log_entries import with_marked_indexes
 
@@ -108,6 +108,8 @@ class WalCopies:
         if size < _CONVERTED_FROM or (size >= _SHARED_FROM and self._jobs > 1):
             return None
         if FAMILY not in state.families or layout.at_rest is not None or layout.recycles_wal:
+            return None
+        if not can_share(files):
             return None
         shared = {log.number: SharedFile.of(file) for log, file in zip(logs, files, strict=True)}
         flushed = {log.number: tuple(self._flushed(log)) for log in logs}
@@ -248,7 +250,7 @@ class WalCopies:
         yields = self._reads.policy.is_low_priority and not self._layout.recycles_wal
         found = []
         with ExitStack() as stack:
-            if jobs > 1 or (yields and size >= _YIELDING_FROM):
+            if (jobs > 1 or (yields and size >= _YIELDING_FROM)) and can_share(files):
                 pairs = list(zip(filters, files, strict=True))
                 parallel = ParallelFilters(pairs, jobs, self._reads, self._is_cancelled)
                 readers = [stack.enter_context(closing(parallel)).next_batches] * len(logs)

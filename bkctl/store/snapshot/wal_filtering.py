@@ -18,9 +18,10 @@ from msgspec import Struct
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.process import priority
 from bkctl.process.files.closing import close_descriptor
+from bkctl.process.files.reads import exists
 from bkctl.process.heap import keep_memory
 from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.store.datadir.open_and_link import reading
+from bkctl.store.datadir.open_and_link import descriptor_path, reading
 from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.wal_reader import WalProgress, WalSummary
 from bkctl.store.snapshot.open_file import OpenFile
@@ -66,14 +67,14 @@ class SharedFile(Struct, frozen=True):
     """The first `size` bytes of the file `path`, which a subprocess can open as `link`."""
 
     path: Path
-    link: str
+    link: Path
     size: int
     key: FileKey | None
 
     @classmethod
     def of(cls, file: OpenFile) -> SharedFile:
         """Describe a file that this process keeps open."""
-        return cls(file.path, f"/proc/{os.getpid()}/fd/{file.descriptor}", file.size, file.key)
+        return cls(file.path, descriptor_path(file.descriptor), file.size, file.key)
 
     @contextmanager
     def opened(self, reads: PolicyReader) -> Iterator[OpenFile]:
@@ -84,6 +85,11 @@ class SharedFile(Struct, frozen=True):
             yield OpenFile(self.path, descriptor, self.size, self.key, reads.pread)
         finally:
             close_descriptor(descriptor)
+
+
+def can_share(files: Sequence[OpenFile]) -> bool:
+    """Return whether subprocesses can open the `files`, which they cannot without /proc."""
+    return all(exists(descriptor_path(file.descriptor)) for file in files)
 
 
 def reader_lost(folder: Path, death: HelperDiedError) -> BkctlError:

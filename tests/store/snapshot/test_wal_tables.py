@@ -19,6 +19,7 @@ from bkctl.codec.log import BLOCK_SIZE, write_records
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.helper import Helper
+from bkctl.store.datadir import open_and_link
 from bkctl.store.datadir.log_cache import CACHE_PREFIX, LogCache
 from bkctl.store.format import memtable, wal_chunks
 from bkctl.store.format.wal_reader import read_batches
@@ -203,6 +204,17 @@ def test_the_wal_is_copied_if_a_file_does_not_fit(made, tmp_path, monkeypatch) -
     store = make_logged_store(tmp_path / "db", random.Random(1))
     assert held(store.path) == store.states[-1]
     assert made == [None]
+
+
+@pytest.mark.parametrize("jobs", [1, 2])
+def test_the_wal_is_copied_by_this_process_without_proc(jobs, made, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(open_and_link, "_PROC", tmp_path / "unmounted")
+    monkeypatch.setattr(wal_copies, "_FILTERED_FROM", 1)
+    monkeypatch.setattr(wal_copies, "_JOB_BYTES", 1)
+    store = make_logged_store(tmp_path / "db", random.Random(1))
+    with Source(SourceOptions(store.path, tmp_path, jobs=jobs)) as source:
+        assert in_view(source.db_dir, source.path) == store.states[-1]
+    assert not made
 
 
 @pytest.mark.parametrize("salvages", [False, True])
