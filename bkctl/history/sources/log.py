@@ -49,6 +49,7 @@ from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.capacity import cores
 from bkctl.process.events import Doubt, Routine
+from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
@@ -146,23 +147,23 @@ class _LogHistory:
         self._base_lacks_writes = recovery_point(chain) < self._replay_start
         self._passes: RangePasses | None = None
         self._announced: set[int] = set()
-        self._has_announced_all = False
+        self._has_checked_unread = False
         log.prefetch(self._replay_start, end_ts, SCHEMA_KEYS)
 
     def use_workers(self, repository: StorageSpec) -> None:
         """Compare large tables with later backups in workers, which open `repository`."""
         base, counts = Excerpts(self._chain.chain, self._chain.cipher), self._gaps.counts
-        self._passes = RangePasses(repository, base, counts, cores(), lambda: None, lambda *_: None)
+        self._passes = RangePasses(repository, base, counts, cores(), waiting, lambda *_: None)
 
     def _announce(self, ranges: Sequence[KeyRange]) -> None:
         """Have the rows in `ranges` compared with later backups, as far as the base has them."""
         ids = set(filter(None, (table_of(each.start_key) for each in ranges)))
         self._announced |= ids
         if self._gaps.has_later_backups:
-            keys = KeySet.of(ranges)
-            if keys - self._chain.coverage.complete_keys:
-                keys &= self._known_keys
-            self._gaps.expect(keys, ids, self._passes)
+            self._gaps.expect(self._comparable(KeySet.of(ranges)), ids, self._passes)
+
+    def _comparable(self, keys: KeySet) -> KeySet:
+        return keys & self._known_keys if keys - self._chain.coverage.complete_keys else keys
 
     def _announce_table(self, physical_id: int) -> None:
         if physical_id not in self._announced:
@@ -274,17 +275,20 @@ class _LogHistory:
         return self._gaps.cross_check
 
     def unobserved(self, physical_id: int) -> str:
-        is_further = self._audits_all and physical_id not in self._announced
-        if is_further and self._gaps.has_later_backups and not self._has_announced_all:
+        if not self._audits_all:
+            self._announce_table(physical_id)
+        elif physical_id not in self._announced and not self._has_checked_unread:
             # An undo of one transaction asks about each table, which may have lost a part of it.
-            self._has_announced_all = True
+            self._has_checked_unread = True
+            self._check_unread_tables()
+        return self._gaps.difference(physical_id) or self._gaps.unobserved(physical_id)
+
+    def _check_unread_tables(self) -> None:
+        if self._gaps.has_later_backups:
             tables = (each for each in self._schemas.all_tables() if not each.database.is_system)
-            parts = (TablePart(id) for each in tables for id in each.physical_ids)
-            self._announce([KeyRange(each.prefix, each.end) for each in parts])
-        self._announce_table(physical_id)
-        if difference := self._gaps.difference(physical_id):
-            return difference
-        return self._gaps.unobserved(physical_id)
+            parts = map(TablePart, {id for e in tables for id in e.physical_ids} - self._announced)
+            keys = KeySet.of(KeyRange(each.prefix, each.end) for each in parts)
+            self._gaps.check_unread(self._comparable(keys), self._passes)
 
     def ingested(self, physical_id: int) -> str:
         loads = (each for each in self._gaps.loads(physical_id) if each.ts > self.start_ts)

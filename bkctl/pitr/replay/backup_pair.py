@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from itertools import accumulate
 
 from msgspec.structs import replace
 
@@ -13,16 +16,17 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import replay_start
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.comparison import differing_definitions, sides_of
+from bkctl.pitr.replay.comparison import continued_at, differing_definitions, sides_of
 from bkctl.pitr.replay.comparison_pass import compare_in_workers
 from bkctl.pitr.replay.comparison_record import Difference, differences_in, parts_of
 from bkctl.pitr.replay.differences import Certainty, ReplayCounts, ReplayFault
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.schemas import schemas_after
 from bkctl.pitr.replay.versions import LogWindow
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.tidb.schema.meta_reader import TableInfo
-from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, SCHEMAS, SCHEMAS_END
+from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, SCHEMAS, SCHEMAS_END, table_of
 
 
 class BackupPair:
@@ -65,6 +69,18 @@ class BackupPair:
             keys |= META_KEYS & self._base.coverage.complete_keys
         keys &= self._later.coverage.complete_keys
         return keys - KeySet.of(each.keys for each in self._later.uncertain(keys))
+
+    def smallest(self, keys: KeySet, size: int) -> KeySet:
+        """Return `keys` without the largest tables, so that about `size` bytes are compared."""
+        last = continued_at(self._base, self._later, keys)
+        sizes = Counter[int]()
+        for backup in self._later.chain.backups[0 if last is None else last + 1 :]:
+            for file in backup.meta.files:
+                if own := keys.within(file.keys):
+                    sizes[table_of(own.span.start_key) or 0] += file.size
+        ids = sorted(sizes, key=sizes.__getitem__)
+        count = bisect_right(list(accumulate(sizes[each] for each in ids)), size)
+        return keys - keys_of_ids(ids[count:])
 
     def compare(self, keys: KeySet, passes: RangePasses | None) -> tuple[KeySet, list[Difference]]:
         """Return those of the `comparable` `keys` that could be read, and their differences."""

@@ -142,6 +142,10 @@ class GapFinder:
         system = (id for e in self._events.system_tables.values() for id in e.physical_ids)
         self._stated |= own - META_KEYS - keys_of_ids(system)
 
+    def check_unread(self, keys: KeySet, passes: RangePasses | None) -> None:
+        """Check the rows `keys` of tables that are not read, as far as that costs little."""
+        self._compared.check(keys, passes, is_unread=True)
+
     @property
     def _compared(self) -> LaterBackups:
         if self._pending:

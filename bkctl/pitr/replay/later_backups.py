@@ -35,6 +35,7 @@ from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.mismatches import Mismatch
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.versions import LogWindow
+from bkctl.process.phases import phase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind
 from bkctl.repository.catalog.listing import Catalog, read_catalog
@@ -45,6 +46,7 @@ from bkctl.storage.base import DeniedError, Storage
 from bkctl.tidb.schema.meta_reader import TableInfo
 
 _MOST_OPEN = 3
+_MOST_UNREAD_BYTES = 256 << 20
 
 
 class _Position(Struct, frozen=True):
@@ -123,8 +125,12 @@ class LaterBackups:
         for backup in (each for each in self.backups if each.name in ids):
             yield from (e for e in self._open(backup).tables() if e.id in ids[backup.name])
 
-    def check(self, keys: KeySet, passes: RangePasses | None) -> None:
-        """Compare `keys`, which are part of `parts_of` some tables, in any workers of `passes`."""
+    def check(self, keys: KeySet, passes: RangePasses | None, *, is_unread: bool = False) -> None:
+        """Compare `keys`, which are part of `parts_of` some tables, in any workers of `passes`.
+
+        With `is_unread`, the command needs none of their data. Only the smallest tables are then
+        compared, and the others are checked by the records alone.
+        """
         at, pending, hinted = self._log.end_ts, [self._start(keys)], NO_KEYS
         finished = len(self._positions)
         for backup in self.backups:
@@ -136,7 +142,7 @@ class LaterBackups:
                 own = position.keys if is_conclusive else position.keys - hinted
                 if backup.facts.br_tables is not None and not backup.facts.scope.is_unlimited:
                     own &= parts_of(backup.facts.br_tables.physical_ids)
-                step = self._step(position, backup, own, passes) if own else _Step()
+                step = self._step(position, backup, own, passes, is_unread) if own else _Step()
                 for each in step.differences:
                     mismatch = Mismatch(each, self._name(position), backup.name, end_ts)
                     if mismatch not in self.mismatches[each.table_id]:
@@ -153,7 +159,7 @@ class LaterBackups:
                     self._positions.append(_Position(step.absent, position.through))
                 if rest:
                     pending.append(_Position(rest, position.through, position.backup))
-        self._positions += pending
+        self._positions += [] if is_unread else pending
         reached = (e for e in self._positions[finished:] if e.backup and e.through >= at)
         passed = KeySet.of(keys for each in reached for keys in each.keys.ranges)
         # A table has no data between its rows and its indexes.
@@ -169,7 +175,12 @@ class LaterBackups:
         return self._base.backups[-1] if position.backup is None else position.backup.name
 
     def _step(
-        self, position: _Position, later: BackupSummary, keys: KeySet, passes: RangePasses | None
+        self,
+        position: _Position,
+        later: BackupSummary,
+        keys: KeySet,
+        passes: RangePasses | None,
+        is_unread: bool,
     ) -> _Step:
         """Return the recorded result for `keys`, after comparing those that the record lacks."""
         base = position.backup
@@ -190,7 +201,10 @@ class LaterBackups:
             return known
         try:
             pair = self._pair(base, later)
-            new, unread = self._compare(pair, later, base_hash, record, rest, passes)
+            own = pair.smallest(rest, _MOST_UNREAD_BYTES) if is_unread else rest
+            with phase(f"checking the log against the later backup {later.name}"):
+                new, unread = self._compare(pair, later, base_hash, record, own, passes)
+            unread |= rest - own
         except OutageError:
             raise
         except (CorruptionError, DeniedError, ReadError, UsageError) as e:

@@ -12,7 +12,7 @@ from bkctl.codec.proto import backup_pb2
 from bkctl.history.sources.log import log_history
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.replay import comparison
+from bkctl.pitr.replay import comparison, later_backups
 from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest, replaying, select_keys
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
@@ -225,6 +225,21 @@ def test_a_read_of_one_row_compares_only_that_row(repo):
             history.expect([keys])
             assert bool(history.unobserved(ONE)) == differs
     assert repo.records == []
+
+
+def test_a_large_table_that_an_undo_does_not_read_is_checked_only_by_a_record(repo, monkeypatch):
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: dict.fromkeys(range(1, 500), 2)})
+    smallest = min(each.stat().st_size for each in (repo.path / "later").rglob("*.sst"))
+    monkeypatch.setattr(later_backups, "_MOST_UNREAD_BYTES", smallest)
+
+    def refused(*read: int) -> list[bool]:
+        log = open_log(LocalStorage(repo.log.finish(100)))
+        with log_history(LocalStorage(repo.path), log, 20, 40) as history:
+            for part in map(TablePart, read):
+                history.expect([KeyRange(part.prefix, part.end)])
+            return [bool(history.unobserved(each)) for each in (ONE, TWO)]
+
+    assert [refused(), refused(TWO), refused()] == [[True, False], [True, True], [True, True]]
 
 
 def test_workers_compare_a_large_read(repo, monkeypatch):
