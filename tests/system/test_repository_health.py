@@ -15,10 +15,13 @@ import pytest
 import time_machine
 
 from bkctl.codec.proto import backup_pb2
+from bkctl.codec.tso import compose
 from bkctl.storage import local
 from bkctl.storage.base import ChangedError
 from bkctl.verify.verifier import Verifier
 from tests.support.backup_schedule import chain_shows, store_shows
+from tests.support.br.log_writer import LogWriter
+from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.oracles import require_shared
 from tests.support.real_stores import real_backups
@@ -330,6 +333,15 @@ def test_a_stopped_log_is_reported(site, monkeypatch):
         monkeypatch.setattr(time, "time", lambda age=age: end + age)
         for command in ["status"], ["verify", "--level", "size"]:
             assert ("has not advanced" in site.run(*command, "--log", log).stderr) == is_stalled
+
+
+def test_a_damaged_log_is_not_reported_as_stopped(tmp_path):
+    log = LogWriter(tmp_path, 5)
+    log.put(row_key(5, 1), b"value", 9, 10)
+    folder = log.finish(compose(int(time.time() * 1000)))
+    next(folder.rglob("*.log")).unlink()
+    done = bkctl("verify", "--log", folder, "--level", "size")
+    assert (done.code, "has not advanced" in done.stderr) == (5, False)
 
 
 @pytest.mark.parametrize(

@@ -157,7 +157,9 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     def verify_log(repository: Verifier | None = None) -> Verification:
         with open_verifier(log_backup.spec()) as verifier:
             found = verifier.verify_log(repository=repository)
-        if warning := found.log_range and found.log_range.stall_warning(time.time()):
+        # The range of a damaged log ends at the damage, and not at its checkpoint.
+        times = None if found.damages else found.log_range
+        if warning := times and times.stall_warning(time.time()):
             log.warning("log_stalled", warning)
         return found
 
