@@ -26,7 +26,7 @@ from bkctl.restore.cluster.damaged_tables import (
 from bkctl.restore.cluster.space import LOGGED_COPIES, stored_size
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.restore.tidb.omissions import describe_settings, describe_users
-from bkctl.restore.tidb.progress import digest_of
+from bkctl.restore.tidb.progress import Digest
 from bkctl.restore.tidb.saved_statistics import SavedStatistics
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.sst.read.reader import SstReader
@@ -223,7 +223,7 @@ class BackedUpTables:
         ids = set(each.source_ids)
         return [e for e in parts if e.old.index_id not in skipped and e.old.table_id in ids]
 
-    def digests(self) -> dict[TableName, str]:
+    def digests(self, digest_of: Digest) -> dict[TableName, str]:
         """Return a digest for each table that changes with its definition or its files."""
         hashes = {
             each.new_name: hashlib.sha256(digest_of((each.table, self.unreliable(each))).encode())

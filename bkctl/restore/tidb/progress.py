@@ -8,9 +8,11 @@ Everything else is stored some time after it has happened.
 from __future__ import annotations
 
 import hashlib
+import json
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
+from functools import cache
 
 import msgspec
 from msgspec import Struct, field
@@ -21,14 +23,15 @@ from bkctl.restore.cluster.checkpoint import Numbers
 from bkctl.restore.tidb.entry_targets import TargetSums
 from bkctl.restore.tidb.load import slice_starts
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
+from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Column, Name, Table
 
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8
 _NO_INDEX = 0
-# Checkpoints of earlier releases have digests of columns without this field.
-_UNSET_FIELD = ", 'changing_type': None"
+
+Digest = Callable[[object], str]
 
 
 class Stage(IntEnum):
@@ -103,22 +106,66 @@ class Progress(Struct):
       keeps it.
     - `tables`: one entry for each chosen table, in their order.
     - `databases`: for each database that the restore creates, the position of one of its tables.
+    - `has_json_digests`: false if a release before 0.24.0 began the restore.
     """
 
     stamp: int
     region_size: int
     tables: list[TableProgress]
     databases: list[int] = field(default_factory=list)
+    has_json_digests: bool = False
+
+    @property
+    def digest(self) -> Digest:
+        """The function that computes the digests in `tables`."""
+        return json_digest if self.has_json_digests else _earlier_digest
 
 
-def digest_of(value: object) -> str:
-    """Return a short digest of anything that can be written as JSON."""
-    # Names and defaults can have surrogates, which JSON's encoder refuses.
-    plain = ascii(msgspec.to_builtins(value, builtin_types=(bytes,))).replace(_UNSET_FIELD, "")
-    return hashlib.sha256(plain.encode()).hexdigest()[:16]
+def json_digest(value: object) -> str:
+    """Return the first 16 hexadecimal digits of the SHA-256 of `value` as canonical JSON.
+
+    That JSON is ASCII, has no spaces between tokens, and has sorted keys. Bytes are hexadecimal
+    strings. A struct's fields are left out if they have their default, so that a later release can
+    add fields.
+    """
+    return _hash(json.dumps(value, sort_keys=True, separators=(",", ":"), default=_as_json))
 
 
-def definition_digest(table: Table, changing_indexes: Collection[str] = ()) -> str:
+def _as_json(value: object) -> object:
+    if isinstance(value, bytes):
+        return value.hex()
+    assert isinstance(value, Struct)
+    members = ((each, getattr(value, each.name)) for each in _fields(type(value)))
+    return {each.encode_name: own for each, own in members if own != each.default}
+
+
+_fields = cache(msgspec.structs.fields)
+
+
+def _earlier_digest(value: object) -> str:
+    """Return the digest that releases before 0.24.0 stored, to resume a restore that one began."""
+    text = ascii(msgspec.to_builtins(value, builtin_types=(bytes,)))
+    return _hash(text.replace(", 'changing_type': None", ""))
+
+
+def _hash(text: str) -> str:
+    return hashlib.sha256(text.encode("ascii")).hexdigest()[:16]
+
+
+def restore_digest(cluster_id: int, end_ts: int, tables: Iterable[ChosenTable]) -> str:
+    """Return the digest that names a restore's checkpoint.
+
+    Every release must hash the same text, to find and lock the checkpoints of the others.
+    """
+
+    def entry(each: ChosenTable) -> str:
+        names = (f"({database!a}, {table!a})" for database, table in (each.old_name, each.new_name))
+        return f"({', '.join(map(str, (each.table.id, *names, *each.partition_ids)))})"
+
+    return _hash(f"({cluster_id}, {end_ts}, [{', '.join(map(entry, tables))}])")
+
+
+def definition_digest(table: Table, digest: Digest, changing_indexes: Collection[str] = ()) -> str:
     """Return a digest of a table's IDs and schema, to detect changes by other clients.
 
     It ignores what the restore itself changes: the table's name, its ID counters, and the indexes
@@ -128,7 +175,7 @@ def definition_digest(table: Table, changing_indexes: Collection[str] = ()) -> s
     def unindexed(column: Column) -> Column:
         return replace(column, type=replace(column.type, flags=column.type.flags & ~_INDEX_FLAGS))
 
-    return digest_of(
+    return digest(
         replace(
             table,
             name=Name(""),
@@ -148,11 +195,13 @@ class Slicing:
     The numbers follow the order of the keys in the backup.
     """
 
-    def __init__(self, parts: Iterable[MovedPart], borders: Sequence[bytes]) -> None:
+    def __init__(
+        self, parts: Iterable[MovedPart], borders: Sequence[bytes], digest: Digest
+    ) -> None:
         """Split `parts`, a table's rows and indexes to load, at the sorted keys `borders`."""
         self._parts = sorted(parts, key=lambda part: part.old.prefix)
         self._starts = [start for part in self._parts for start in slice_starts(part, borders)]
-        self.digest = digest_of(self._starts)
+        self.digest = digest(self._starts)
 
     def number(self, start: bytes) -> int:
         """Return the number of the table's key range that starts at the backup key `start`."""

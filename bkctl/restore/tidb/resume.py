@@ -25,7 +25,14 @@ from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.load import PartToLoad, TableLoader
 from bkctl.restore.tidb.next_ids import find_low_counters
-from bkctl.restore.tidb.progress import Progress, Slicing, Stage, TableProgress, definition_digest
+from bkctl.restore.tidb.progress import (
+    Digest,
+    Progress,
+    Slicing,
+    Stage,
+    TableProgress,
+    definition_digest,
+)
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
@@ -59,10 +66,12 @@ def load_remaining(
 
     `borders` are the keys at which `loader` splits the tables into ranges.
     """
+    assert checkpoint.state is not None
+    digest = checkpoint.state.digest
     parts: list[PartToLoad] = []
     loading: dict[int, tuple[TableProgress, Slicing]] = {}
     for each in tables:
-        slicing = Slicing(each.parts, borders)
+        slicing = Slicing(each.parts, borders, digest)
         each.record.use_slicing(slicing.digest)
         loading[each.created.id] = each.record, slicing
         parts += (
@@ -85,7 +94,7 @@ def load_remaining(
         for each in tables:
             _plan_rebuild_of_wrong_indexes(each)
             changing = changing_indexes(each.chosen.table, each.record)
-            each.record.definition = definition_digest(each.created, changing)
+            each.record.definition = definition_digest(each.created, digest, changing)
             each.record.stage = Stage.LOADED
     checkpoint.flush()
 
@@ -135,11 +144,6 @@ def _is_own(each: ChosenTable, record: TableProgress, found: Table) -> bool:
     )
 
 
-def _is_unchanged(each: ChosenTable, record: TableProgress, found: Table) -> bool:
-    changing = changing_indexes(each.table, record) if record.stage >= Stage.LOADED else ()
-    return definition_digest(found, changing) == record.definition
-
-
 class ResumeInspector:
     """Finds out whether the work on an unfinished table or sequence can be continued."""
 
@@ -149,17 +153,18 @@ class ResumeInspector:
         stores: StoreClient,
         sources: Mapping[TableName, str],
         slicing: Callable[[ChosenTable, Table], Slicing],
+        digest: Digest,
         *,
         resumes: bool,
     ) -> None:
         """Prepare to inspect the `tables` that an interrupted restore left in the cluster.
 
         `sources` has a digest of each table's schema and files in the backup. `slicing` returns how
-        a created table is split into key ranges for loading.
+        a created table is split into key ranges for loading. `digest` is that of the checkpoint.
 
         `resumes` says whether the user has asked to keep the loaded data.
         """
-        self._resumes = resumes
+        self._resumes, self._digest = resumes, digest
         self._tables, self._stores, self._sources, self._slicing = tables, stores, sources, slicing
 
     def obstacle(self, each: ChosenTable, record: TableProgress, found: Table | None) -> str | None:
@@ -177,7 +182,7 @@ class ResumeInspector:
             return None if record.id or is_complete else ""
         has_same_source = record.source == self._sources[each.new_name]
         if not record.ts:
-            return None if has_same_source and _is_unchanged(each, record, found) else ""
+            return None if has_same_source and self._is_unchanged(each, record, found) else ""
         if found.id != record.id:
             return "was truncated or replaced"
         if self._resumes and not has_same_source:
@@ -187,7 +192,7 @@ class ResumeInspector:
                 "as before. To load the table again instead, run DROP TABLE "
                 f"{quoted(*self._tables.temporary_name(each))} and repeat this command"
             )
-        if not _is_unchanged(each, record, found):
+        if not self._is_unchanged(each, record, found):
             return "was altered"
         if self._has_commits(each, self._loaded_rows(each, record, found), record.ts):
             return "was written to"
@@ -197,6 +202,10 @@ class ResumeInspector:
             # The digest leaves these indexes out, so they are examined and checked again.
             record.stage = min(record.stage, Stage.LOADED)
         return None
+
+    def _is_unchanged(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
+        changing = changing_indexes(each.table, record) if record.stage >= Stage.LOADED else ()
+        return definition_digest(found, self._digest, changing) == record.definition
 
     def _loaded_rows(self, each: ChosenTable, record: TableProgress, found: Table) -> KeySet:
         if record.stage >= Stage.LOADED:

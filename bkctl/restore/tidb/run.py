@@ -60,7 +60,7 @@ from bkctl.restore.tidb.progress import (
     Stage,
     TableProgress,
     definition_digest,
-    digest_of,
+    restore_digest,
 )
 from bkctl.restore.tidb.publish_tables import describe_lost_checks, publish
 from bkctl.restore.tidb.put_back import PutBack
@@ -153,10 +153,7 @@ class _TableRestore:
         check_stores(self._pd, self._warn)
         self._stores = StoreClient(self._pd)
         self._sql = stack.enter_context(RestoreSession(request.sql))
-        names = [
-            (each.table.id, each.old_name, each.new_name, *each.partition_ids) for each in chosen
-        ]
-        digest = digest_of((self._pd.cluster_id, plan.end_ts, names))
+        digest = restore_digest(self._pd.cluster_id, plan.end_ts, chosen)
         description = f"{selection_of(into.what, plan)} with --tidb ({len(chosen):,} selected)"
         self._checkpoint = stack.enter_context(
             open_checkpoint(
@@ -191,7 +188,8 @@ class _TableRestore:
 
     def _new_progress(self) -> Progress:
         records = [TableProgress() for _ in self._source.chosen]
-        return Progress(self._pd.tso() >> 18, self._request.into.region_size, records)
+        stamp = self._pd.tso() >> 18
+        return Progress(stamp, self._request.into.region_size, records, has_json_digests=True)
 
     def _use(self, progress: Progress) -> None:
         chosen = self._source.chosen
@@ -211,10 +209,12 @@ class _TableRestore:
 
     @cached_property
     def _digests(self) -> dict[TableName, str]:
-        return self._source.digests()
+        return self._source.digests(self._progress.digest)
 
     def _slicing(self, each: ChosenTable, created: Table) -> Slicing:
-        return Slicing(self._source.loaded_parts(each, created), self._borders)
+        return Slicing(
+            self._source.loaded_parts(each, created), self._borders, self._progress.digest
+        )
 
     def check_definitions(self, *, is_preview: bool = False) -> None:
         """Raise UsageError unless the selected tables can be created in the cluster.
@@ -313,7 +313,12 @@ class _TableRestore:
         """
         tables, resumes = self._tables, self._request.into.resume
         inspector = ResumeInspector(
-            tables, self._stores, self._digests, self._slicing, resumes=resumes
+            tables,
+            self._stores,
+            self._digests,
+            self._slicing,
+            self._progress.digest,
+            resumes=resumes,
         )
         self._continues = True
         for each in tables.unpublished:
@@ -517,7 +522,8 @@ class _TableRestore:
             notes += [f"{what} was not restored" for what in losses(each.table, created)]
             record.last_index_id = max((index.id for index in created.indexes), default=0)
             record.source = self._digests[each.new_name]
-            record.definition, record.notes = definition_digest(created), tuple(notes)
+            record.definition = definition_digest(created, self._progress.digest)
+            record.notes = tuple(notes)
 
     def _read_created(self) -> dict[TableName, Table]:
         """Return the definitions of the unfinished tables and sequences, by their final names."""

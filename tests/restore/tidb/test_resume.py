@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 from bkctl.clients.ingest.importing import Importer
 from bkctl.errors import ClusterError
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
+from bkctl.restore.tidb.progress import Progress, TableProgress
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.sql import Rows
@@ -214,11 +216,26 @@ def test_a_repeated_command_succeeds_and_leaves_nothing_behind(
 ) -> None:
     with monkeypatch.context() as patch:
         if has_other_files:
-            patch.setattr(BackedUpTables, "digests", lambda own: {("shop", "orders"): "other"})
+            patch.setattr(BackedUpTables, "digests", lambda *_: {("shop", "orders"): "other"})
         site.load_orders()
     done = site.restore(*ORDERS)
     assert_orders(site, done, expected)
     assert done.document["bytes_taken_up"] == (0 if has_other_files else expected[1][0]["bytes"])
+
+
+def test_a_restore_that_0_23_0_began_is_resumed(site: Site, expected: Expected) -> None:
+    earlier = Progress(1, 96 << 20, [TableProgress()])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("bkctl.restore.tidb.run._TableRestore._new_progress", lambda own: earlier)
+        site.load_orders()
+    (checkpoint,) = site.checkpoints.iterdir()
+    line, flag = checkpoint.read_bytes().splitlines()[0], b',"has_json_digests":false'
+    assert line.count(flag) == 1
+    line = line.replace(flag, b"")
+    checkpoint.write_bytes(b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode()))
+    done = site.restore(*ORDERS, "--resume")
+    assert_orders(site, done, expected)
+    assert done.document["bytes_taken_up"] == expected[1][0]["bytes"]
 
 
 def test_a_restore_starts_again_once_its_leftovers_are_dropped(
