@@ -80,14 +80,8 @@ Exit codes: 0 success; 1 failure; 2 invalid option or unreadable input;
 129/130/143 interrupted.
 """
 _MAX_SHOWN = 20
-_COLUMNS = (
-    "region_id",
-    "epoch_version",
-    "start_key",
-    "end_key",
-    "approximate_size",
-    "approximate_keys",
-)
+_MIB = 1 << 20
+_PLACE = ("region_id", "epoch_version", "start_key", "end_key")
 
 
 Pd = Annotated[
@@ -301,7 +295,7 @@ def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -
     if as_json:
         output.print_json_lists(_lists(plan_output))
     elif as_csv:
-        output.print_csv(_columns(plan_output), _rows(plan_output))
+        output.print_csv(_columns(plan_output, "approximate_size"), _rows(plan_output, _MIB))
     else:
         page = output.Page.of_stdout()
         tables.print_plan(
@@ -322,12 +316,10 @@ def _describe_scope(scope: Scope) -> str:
 
 
 def _lists(plan_output: _PlanOutput) -> Iterator[tuple[str, OutputRows]]:
-    from bkctl.ui.reports.plans import range_sizes, raw_gaps
+    from bkctl.ui.reports.plans import raw_gaps
 
     plan = plan_output.plan
-    sizes = range_sizes(plan, plan_output.estimates)
-    rows = ((*row, size) for row, size in zip(_rows(plan_output), sizes, strict=True))
-    yield "ranges", OutputRows((*_columns(plan_output), "approximate_bytes"), rows)
+    yield "ranges", OutputRows(_columns(plan_output, "approximate_bytes"), _rows(plan_output, 1))
     skipped = ((entry.region_id, entry.reason) for entry in plan.skipped)
     yield "skipped", OutputRows(("region_id", "reason"), skipped)
     gaps = (
@@ -352,11 +344,13 @@ def _failed(mismatch: Mismatch) -> tuple[int | str, ...]:
     )
 
 
-def _columns(plan_output: _PlanOutput) -> tuple[str, ...]:
-    return _COLUMNS if plan_output.chosen is None else (*_COLUMNS, "store_id", "why")
+def _columns(plan_output: _PlanOutput, size: str) -> tuple[str, ...]:
+    selection = () if plan_output.chosen is None else ("store_id", "why")
+    return (*_PLACE, size, "approximate_keys", *selection)
 
 
-def _rows(plan_output: _PlanOutput) -> Iterator[tuple[int | str | None, ...]]:
+def _rows(plan_output: _PlanOutput, unit: int) -> Iterator[tuple[int | str | None, ...]]:
+    """Yield the values of `_columns` for each range, with its size rounded up to `unit` bytes."""
     from bkctl.regions.plan import with_raw_keys
     from bkctl.ui.reports.plans import range_sizes
 
@@ -376,7 +370,7 @@ def _rows(plan_output: _PlanOutput) -> Iterator[tuple[int | str | None, ...]]:
             region.epoch.version,
             start,
             text,
-            None if size is None else -(-size >> 20),  # MiB, rounded up
+            None if size is None else -(-size // unit),
             region.approximate_keys,
             *selection,
         )

@@ -24,7 +24,7 @@ RANGE_FIELDS = [
     "approximate_size",
     "approximate_keys",
 ]
-IN_JSON = [*RANGE_FIELDS, "approximate_bytes"]
+IN_JSON = [*RANGE_FIELDS[:4], "approximate_bytes", "approximate_keys"]
 
 
 def region(region_id: int, start: bytes, end: bytes, leader: Peer | None = HERE) -> Region:
@@ -48,8 +48,8 @@ def test_json_has_ranges_skipped_regions_and_gaps(region_map: Path) -> None:
     assert outcome.code == 0
     assert outcome.document == {
         "ranges": [
-            dict(zip(IN_JSON, [2, 7, "", "62", 96, 2500, 96 << 20], strict=True)),
-            dict(zip(IN_JSON, [6, 7, "6D", "", 96, 2500, 96 << 20], strict=True)),
+            dict(zip(IN_JSON, [2, 7, "", "62", 96 << 20, 2500], strict=True)),
+            dict(zip(IN_JSON, [6, 7, "6D", "", 96 << 20, 2500], strict=True)),
         ],
         "skipped": [{"region_id": 4, "reason": "leader is on store 4"}],
         "gaps": [{"start_key": "66", "end_key": "6D"}],
