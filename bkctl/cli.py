@@ -24,8 +24,10 @@ from typer.core import TyperCommand, TyperGroup
 from bkctl import __version__, build_commit
 from bkctl.commands.framework.br_habits import with_br_hint
 from bkctl.commands.framework.config_file import (
+    REMOVED_OPTIONS,
     ignoring_settings,
     is_ignored,
+    refuse_removed_variable,
     value_origin,
     warn_about_misspelled_variables,
     warn_about_readable_secrets,
@@ -327,6 +329,7 @@ class BkctlCommand(TyperCommand):
             quiet.end(went_well=True)
 
     def _check_and_invoke(self, ctx: Any) -> Any:
+        refuse_removed_variable(self)
         check_repeated_options(self, ctx.meta["bkctl.args"])
         warn_of_dependent_options(ctx)
         if (at := ctx.params.get("at")) is not None:
@@ -495,8 +498,11 @@ def _exit_with_usage_error(error: Any, words: Sequence[str], *, is_json: bool) -
     """Log a command-line usage error as one line, and exit with its exit code."""
     near, error.possibilities = getattr(error, "possibilities", None), None
     plain = error.format_message()
-    message = with_br_hint(plain, words, getattr(error, "option_name", ""))
-    if message == plain and near:
+    option = getattr(error, "option_name", "")
+    message = with_br_hint(plain, words, option)
+    if advice := REMOVED_OPTIONS.get(option.removeprefix("--")):
+        message = f"{option} is not an option any more; {advice.format(dashes='--')}"
+    elif message == plain and near:
         message += f". Did you mean {near[0]}?"
     if is_json:
         log.use(log.LogFormat.JSON)

@@ -44,7 +44,7 @@ def test_every_declared_option_is_found_from_its_command(command: str) -> None:
         for parameter in program.get_command(None, command).params
         if parameter.param_type_name == "option" and not parameter.hidden
         for name in (*parameter.opts, *parameter.secondary_opts)
-        if name not in ("--help-all", "--wait-lock")  # The latter is a former name.
+        if name != "--help-all"
     }
     assert declared
     for name, text in declared.items():

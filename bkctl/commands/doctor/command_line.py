@@ -129,7 +129,7 @@ _KEPT = {
     "export": _KEPT_BY_ALL,
     "backup": _KEPT_BY_ALL
     | {
-        *("storage", "wait-others", "wait-lock", "batch-size", "sst-max-size"),
+        *("storage", "wait-others", "batch-size", "sst-max-size"),
         *("compression", "compression-level", "recompress"),
         *("crypter.method", "crypter.key", "crypter.key-file"),
     },

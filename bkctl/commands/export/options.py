@@ -135,16 +135,16 @@ class Files(OptionGroup, frozen=True):
             ),
         ),
     ] = KeysAs.HEX
-    disable_ttl: Annotated[
+    keep_ttl: Annotated[
         bool,
         option(
-            "--disable-ttl/--keep-ttl",
+            "--keep-ttl",
             help=(
-                "Write schema files with TTL_ENABLE='OFF', so that TTL jobs do not delete loaded "
-                "rows (default), or with each table's own setting."
+                "Write schema files with each table's own TTL setting. By default, they have "
+                "TTL_ENABLE='OFF', so that TTL jobs do not delete loaded rows."
             ),
         ),
-    ] = True
+    ] = False
 
     def codec(self) -> str:
         """Return the name of the compression codec for the exported files.
@@ -297,7 +297,7 @@ class ExportOptions(OptionGroup, frozen=True):
             resume=self.resume,
             allow_gaps=self.allow_gaps,
             skips_damaged=self.skip_damaged,
-            keeps_ttl=not files.disable_ttl,
+            keeps_ttl=files.keep_ttl,
         )
 
 

@@ -57,6 +57,12 @@ _LOCAL_PATHS = frozenset(
 _HOOKS = {"on_success", "on_failure"}
 # This environment variable is set for hooks, and so for any bkctl that a hook starts.
 _HOOK_VARIABLE = "BKCTL_EXIT_CODE"
+_REMOVED_VARIABLE = "BKCTL_WAIT_LOCK"
+REMOVED_OPTIONS = {
+    "wait-lock": "use {dashes}wait-others",
+    "disable-ttl": "omit it, because TTL is now turned off by default",
+}
+"""What to do about removed options. The most similar names mean something else."""
 
 
 def load_config(ctx: typer.Context, config: Path | None) -> Path | None:
@@ -98,7 +104,7 @@ def ignoring_settings(ctx: Any, command: Any, names: Iterable[str]) -> Iterator[
             raise UsageError(f"--ignore-setting: {name} is not an option{_hint(name, known)}")
         ignored += [known[name]] if name else []
     ctx.meta[_IGNORED] = {each.name for each in ignored}
-    variables = {name for each in ignored for name in _variables(each)} & os.environ.keys()
+    variables = {each.envvar for each in ignored} & os.environ.keys()
     hidden = {name: os.environ.pop(name) for name in variables}
     try:
         yield
@@ -121,7 +127,7 @@ def settings_for(ctx: typer.Context, command: str) -> list[str]:
         name
         for name, option in _options(other.command).items()
         if in_file.get(option.name)
-        or any(map(os.environ.get, _variables(option)))
+        or (option.envvar and os.environ.get(option.envvar))
         # For an option with three states, false is not the default.
         or (option.name in in_file and option.secondary_opts)
     ]
@@ -129,9 +135,9 @@ def settings_for(ctx: typer.Context, command: str) -> list[str]:
 
 def warn_about_misspelled_variables(command: Any) -> None:
     """Warn about `BKCTL_…` environment variables that look like misspelled option names."""
-    known = {name for each in command.params for name in _variables(each)}
+    known = {each.envvar for each in command.params if each.envvar}
     for name in os.environ:
-        if name.startswith(_PREFIX) and name not in known:
+        if name.startswith(_PREFIX) and name not in known and name != _REMOVED_VARIABLE:
             near = get_close_matches(
                 name[len(_PREFIX) :], [each[len(_PREFIX) :] for each in known], 1, 0.85
             )
@@ -143,6 +149,15 @@ def warn_about_misspelled_variables(command: Any) -> None:
                         f"mean {_PREFIX}{near[0]}?"
                     ),
                 )
+
+
+def refuse_removed_variable(command: Any) -> None:
+    """Raise UsageError if a removed variable is set, without which `command` would not wait."""
+    if os.environ.get(_REMOVED_VARIABLE) and "wait-others" in _options(command):
+        raise UsageError(
+            f"the environment variable {_REMOVED_VARIABLE} has been removed; rename it to "
+            "BKCTL_WAIT_OTHERS"
+        )
 
 
 def warn_about_readable_secrets(ctx: Any) -> None:
@@ -198,7 +213,7 @@ def value_origin(ctx: Any, name: str) -> str:
         return f"from {ctx.meta['bkctl.config']}"
     if source is not None and source.name == "ENVIRONMENT":
         parameter = next(known for known in ctx.command.params if known.name == name)
-        return f"from {max(_variables(parameter), key=lambda name: bool(os.environ.get(name)))}"
+        return f"from {parameter.envvar}"
     return ""
 
 
@@ -372,12 +387,6 @@ def _options(command: Any) -> dict[str, Any]:
     return {name: param for param in command.params for name in _long_names(param)}
 
 
-def _variables(parameter: Any) -> list[str]:
-    """Return a parameter's environment variables. The first one that is set counts."""
-    names = parameter.envvar or []
-    return [names] if isinstance(names, str) else names
-
-
 def _long_names(parameter: Any) -> Iterator[str]:
     for name in parameter.opts:
         if name.startswith("--") and name[2:] not in _NOT_IN_FILES:
@@ -394,6 +403,8 @@ def _find(path: Path, key_name: str, key: str, known: dict[str, Any]) -> Any:
 
 
 def _hint(name: str, known: Iterable[str]) -> str:
+    if name in REMOVED_OPTIONS:
+        return f" any more; {REMOVED_OPTIONS[name].format(dashes='')}"
     matches = get_close_matches(name, known, 1)
     return f"; did you mean {matches[0]}?" if matches else "; see bkctl --help"
 

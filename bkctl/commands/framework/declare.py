@@ -45,13 +45,13 @@ def env_name(option: str) -> str:
     return "BKCTL_" + option.lstrip("-").upper().replace("-", "_").replace(".", "_")
 
 
-def option(*names: str, **settings: Any) -> Any:
+def option(name: str, *short_names: str, **settings: Any) -> Any:
     """Declare a Typer option that can also be set through its `BKCTL_…` environment variable.
 
-    Later long names are former ones, which the help omits. `settings` go to `typer.Option`.
+    `settings` go to `typer.Option`.
     """
-    variables = [env_name(each.split("/")[0]) for each in names if each.startswith("--")]
-    return typer.Option(*names, envvar=variables, show_envvar=False, **settings)
+    variable = env_name(name.split("/")[0])
+    return typer.Option(name, *short_names, envvar=variable, show_envvar=False, **settings)
 
 
 def only_if_given(ctx: typer.Context, param: typer.CallbackParam, value: Any) -> Any:

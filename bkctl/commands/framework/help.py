@@ -133,8 +133,6 @@ def _write_options(
         if (record := parameter.get_help_record(ctx)) is None:
             continue
         usage, description = record
-        for former in [name for name in parameter.opts if name.startswith("--")][1:]:
-            usage = usage.replace(f", {former}", "")
         heading = getattr(parameter, "rich_help_panel", None) or "Options"
         if parameter.param_type_name == "argument":
             heading, usage = "Arguments", argument_metavar(parameter)

@@ -90,13 +90,11 @@ WaitLock = Annotated[
     int | None,
     option(
         "--wait-others",
-        "--wait-lock",
         metavar="SPAN",
         parser=_parse_span,
         help=(
             "How long to wait if another bkctl run holds the repository lock, such as 30m. With "
-            "--warnings-only, backup and prune by default wait for as long as that run works. "
-            "The former name --wait-lock still works."
+            "--warnings-only, backup and prune by default wait for as long as that run works."
         ),
     ),
     Printed("{}s".format),

@@ -244,7 +244,6 @@ def _check_target_options(cluster: IntoCluster, tidb: IntoTidb, pd: str | None) 
         ("--as-new", cluster.as_new),
         ("--tidb", tidb.tidb),
         ("--verify", cluster.verify),
-        ("--disable-ttl", cluster.disable_ttl),
     ):
         if is_given:
             raise UsageError(

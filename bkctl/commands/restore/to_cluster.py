@@ -100,16 +100,16 @@ class IntoCluster(OptionGroup, frozen=True):
             ),
         ),
     ] = None
-    disable_ttl: Annotated[
-        bool | None,
+    keep_ttl: Annotated[
+        bool,
         option(
-            "--disable-ttl/--keep-ttl",
+            "--keep-ttl",
             help=(
-                "With --pd or --tidb, restore tables with TTL_ENABLE='OFF', so that TTL jobs do "
-                "not delete restored rows (default), or with their TTL as in the backup."
+                "With --pd or --tidb, restore tables with their TTL as in the backup. By default, "
+                "they get TTL_ENABLE='OFF', so that TTL jobs do not delete restored rows."
             ),
         ),
-    ] = None
+    ] = False
     region_size: Annotated[
         str | None,
         option(
@@ -126,11 +126,6 @@ class IntoCluster(OptionGroup, frozen=True):
         """
         from bkctl.restore.cluster.request import DEFAULT_REGION_SIZE, ClusterRequest
 
-        if self.disable_ttl and self.as_new:
-            raise UsageError(
-                "--disable-ttl cannot be used with --as-new, which does not change schemas. Remove "
-                "it, and run SET GLOBAL tidb_ttl_job_enable = OFF in TiDB before the restore."
-            )
         region_size = DEFAULT_REGION_SIZE
         if self.region_size:
             region_size = size("--region-size", self.region_size)
@@ -151,7 +146,7 @@ class IntoCluster(OptionGroup, frozen=True):
             checkpoint_storage=place,
             read_back=self.verify,
             region_size=region_size,
-            disable_ttl=self.disable_ttl is not False,
+            disable_ttl=not self.keep_ttl,
         )
 
 

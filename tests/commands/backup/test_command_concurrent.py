@@ -165,7 +165,7 @@ def test_stores_are_backed_up_concurrently_and_block_removal(
         if event == "finished":
             assert take_backup(of(2, "other"), Quiet()).status == "ok"
             assert bkctl("pin", "first", *at).code == 0
-            prunes.append(bkctl("prune", *at, "--keep-last", 1, "--wait-lock", "0s"))
+            prunes.append(bkctl("prune", *at, "--keep-last", 1, "--wait-others", "0s"))
             with pytest.raises(RepositoryLockedError, match=r"store 1's part .* is in use"):
                 take_backup(of(1, "too much"), Quiet())
 
@@ -176,19 +176,12 @@ def test_stores_are_backed_up_concurrently_and_block_removal(
     assert [each["name"] for each in left] == ["first", "other", "own"]
 
 
-@pytest.mark.parametrize(
-    "name", ["--wait-others", "--wait-lock", "BKCTL_WAIT_OTHERS", "BKCTL_WAIT_LOCK"]
-)
+@pytest.mark.parametrize("name", ["--wait-others", "BKCTL_WAIT_OTHERS"])
 def test_an_invalid_wait_duration_is_refused(name) -> None:
     words, env = ([name, "soon"], {}) if name.startswith("-") else ([], {name: "soon"})
     run = bkctl("prune", "--storage", "/nowhere", "--keep-last", 1, *words, env=env)
     assert (run.code, "write 30d, 36h, 90m or 1h30m" in run.stderr) == (2, True)
     assert words or f"from {name}" in run.stderr
-
-
-def test_the_help_lists_only_the_current_name_for_waiting() -> None:
-    shown = bkctl("delete", "--help").stdout
-    assert ("--wait-others SPAN" in shown, "--wait-lock" in shown) == (True, False)
 
 
 def test_reading_commands_take_no_lock(sample_store: SampleStore, tmp_path: Path) -> None:

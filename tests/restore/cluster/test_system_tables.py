@@ -112,7 +112,7 @@ def test_a_backup_with_accounts_succeeds(site, tmp_path, name, warning):
 @pytest.mark.parametrize("option", ["--filter", "--start-key"])
 def test_the_steps_of_a_refusal_include_the_system_tables(site, tmp_path, name, option):
     with Cluster(tmp_path, stores=1) as cluster:
-        refused = site.restore(cluster, tmp_path, name, option, "shop.orders", "--disable-ttl")
+        refused = site.restore(cluster, tmp_path, name, option, "shop.orders")
         assert (refused.code, cluster.contents()) == (2, {})
         assert "run: " not in follow(refused.stderr, tmp_path)
         assert site.filled(cluster) - {"mysql.stats_meta"} == {*TABLES[:2], "shop.orders"}

@@ -86,15 +86,14 @@ def test_a_later_backup_can_be_restored_on_top(chain, tmp_path):
         assert cluster.contents() == turned_off(chain.contents[1])
 
 
-@pytest.mark.parametrize("options", [(), ("--disable-ttl",)])
-def test_a_restore_in_steps_turns_ttl_off_wherever_the_definitions_come(chain, tmp_path, options):
+def test_a_restore_in_steps_turns_ttl_off_wherever_the_definitions_come(chain, tmp_path):
     steps = (
         ("--start-key", "6D45", "--end-key", "6E"),
         ("--start-key", "6D", "--end-key", "6D45"),
         ("--filter", "test.*", "--filter", "mysql.*"),
     )
     with Cluster(tmp_path, stores=1) as cluster:
-        assert [restore(chain, cluster, tmp_path, *e, *options).code for e in steps] == [0, 0, 0]
+        assert [restore(chain, cluster, tmp_path, *e).code for e in steps] == [0, 0, 0]
         assert cluster.contents() == turned_off(chain.contents[1])
 
 
