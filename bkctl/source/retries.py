@@ -9,20 +9,11 @@ from bkctl.errors import ReaderLostError
 from bkctl.source.dispatch.retry_gate import RetryGate
 from bkctl.source.plan.open_stores import can_repair
 from bkctl.source.scan.retry.by_cause import cluster_asker, open_gate, retry_locked
-from bkctl.source.scan.retry.released_files import (
-    STALLED,
-    Renewals,
-    UnprotectedError,
-    have_released,
-    require_gc_held,
-)
+from bkctl.source.scan.retry.released_files import have_released, require_gc_held
 
 __all__ = [
-    "STALLED",
     "ReaderLostError",
-    "Renewals",
     "RetryGate",
-    "UnprotectedError",
     "can_repair",
     "cluster_asker",
     "have_released",

@@ -216,7 +216,7 @@ class Attempts:
                 return result
 
     The block is repeated, so it must write no output before it starts a scan. A scan handles the
-    same failures itself.
+    same failures itself, except with `--part`, whose next attempt continues from the checkpoints.
     """
 
     def __init__(self, context: RunContext) -> None:
@@ -225,6 +225,16 @@ class Attempts:
         self._lost_readers = LostReaders(context.notify)
         self._compared: SourceRequest | None = None
         self._low_space, self._asks_about_all_keys = "", False
+        self._has_progressed = False
+
+    @property
+    def split_factor(self) -> int:
+        """0, or how many times smaller the ranges must be after low disk space."""
+        return self._renewals.split_factor if self._low_space else 0
+
+    def note_progress(self) -> None:
+        """Note that this attempt has saved ranges, which the next one will not read again."""
+        self._has_progressed = True
 
     def open_stores(
         self, request: _Request, for_comparison: Callable[[_Request], _Request] = lambda same: same
@@ -251,8 +261,9 @@ class Attempts:
         except ReaderLostError as e:
             self._lost_readers.allow_retry(e)
         except LowSpaceError as e:  # The snapshots have released their files.
+            has_progressed, self._has_progressed = self._has_progressed, False
             self._low_space = str(e)
-            if not self._renewals.begin(self._low_space, has_progressed=False):
+            if not self._renewals.begin(self._low_space, has_progressed=has_progressed):
                 raise LowSpaceError(f"{e}; {STALLED}") from None
         except UnprotectedError as e:
             cause = self._low_space or "a store's volume is low on space"

@@ -33,7 +33,7 @@ from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
-from bkctl.errors import CancelledError, LowSpaceError, ShortageError, UsageError
+from bkctl.errors import CancelledError, LowSpaceError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.scan.lock_watch import LockNews, LockQuery
 from bkctl.process.events import Listener
@@ -54,16 +54,7 @@ from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import later_commit_notes
 from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.retries import (
-    STALLED,
-    Renewals,
-    RetryGate,
-    UnprotectedError,
-    cluster_asker,
-    open_gate,
-    require_gc_held,
-    retry_locked,
-)
+from bkctl.source.retries import RetryGate, cluster_asker, open_gate, require_gc_held, retry_locked
 from bkctl.source.steps import (
     CheckedPlan,
     Cover,
@@ -74,8 +65,8 @@ from bkctl.source.steps import (
     plan_regions,
     require_right_mode,
 )
-from bkctl.source.stores import StoreSource
-from bkctl.source.workers import Executor, backup_workers
+from bkctl.source.stores import Attempts, StoreSource
+from bkctl.source.workers import Executor, LocalExecutor, backup_workers
 from bkctl.storage.base import Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.storage.url import open_storage
@@ -105,15 +96,12 @@ class Attempt(Struct, frozen=True):
       unfinished key ranges.
     - `takes_over`: whether the store backs up every unfinished range that it can.
     - `only`: the keys to which a retry is limited, so that it does not repeat other stores' work.
-    - `split_factor`: 0, or how many times smaller to make the ranges after low disk space has ended
-      an earlier snapshot.
     """
 
     timeout: Timeout | None
     in_round: bool = False
     takes_over: bool = False
     only: KeySet | None = None
-    split_factor: int = 0
 
 
 def take_store_backup(
@@ -198,7 +186,6 @@ class _ShareRun:
         self._request, self._listener, self._attempt = request, listener, attempt
         self._is_cancelled, self._notify = is_cancelled, notify
         self._waiting = Waiting(attempt.timeout, is_cancelled)
-        self._renewals, self._most_done = Renewals(notify, has_plain_keys=False), (0, 0)
         self._locked: list[RangeFailure] = []
         self._ask: AskCluster | None = None
         self._gate: RetryGate | None = None
@@ -233,45 +220,37 @@ class _ShareRun:
             self._gate.close()
 
     def _take_with_renewals(self) -> PartOutcome:
-        """Back up the store's share, and restart from a new snapshot if disk space runs low."""
-        while True:
-            try:
-                outcome = self._take()
-            except LowSpaceError as e:  # before the scan, such as while waiting for other stores
-                self._renew(str(e), has_progressed=False)
-                continue
-            report = outcome.report
-            if self._attempt.in_round:
-                failed = KeySet.of(KeyRange(each.start_key, each.end_key) for each in report.errors)
-                self._attempt = structs.replace(self._attempt, only=failed, takes_over=True)
-                self._waiting = Waiting(None)
-            released = next((e for e in report.errors if e.kind == LowSpaceError.kind), None)
-            if released is None or self._is_cancelled():
-                return outcome
-            done = report.total_bytes, report.ranges.done
-            self._renew(released.message, has_progressed=done > self._most_done)
-            self._most_done = max(self._most_done, done)
-
-    def _renew(self, reason: str, *, has_progressed: bool) -> None:
-        """Prepare for a new snapshot; raise ShortageError if the backup makes no progress."""
-        if not self._renewals.begin(reason, has_progressed=has_progressed):
-            raise ShortageError(f"{reason}; {STALLED}")
-        self._attempt = structs.replace(self._attempt, split_factor=self._renewals.split_factor)
-
-    def _take(self) -> PartOutcome:
-        request, attempt, waiting = self._request, self._attempt, self._waiting
-        started_at = time.time()
+        """Back up the store's share, and start again from a new snapshot if disk space runs low."""
+        request, most_done = self._request, (0, 0)
         if request.cipher is not None:
             refuse_work_dir_in(request.storage.path, request.source.work_dir)
-        with (
-            backup_workers(request.jobs) as workers,
-            open_shared(request, self._listener) as storage,
-            contextlib.ExitStack() as held,
-        ):
+        with backup_workers(request.jobs) as workers:
+            attempts = Attempts(self._context(workers))
+            while True:
+                with attempts.retrying():
+                    outcome = self._take(workers, attempts.split_factor)
+                    report = outcome.report
+                    if self._attempt.in_round:
+                        failed = KeySet.of(KeyRange(e.start_key, e.end_key) for e in report.errors)
+                        self._attempt = structs.replace(self._attempt, only=failed, takes_over=True)
+                        self._waiting = Waiting(None)
+                    released = [each for each in report.errors if each.kind == LowSpaceError.kind]
+                    if not released or self._is_cancelled():
+                        return outcome
+                    if (done := (report.total_bytes, report.ranges.done)) > most_done:
+                        most_done = done
+                        attempts.note_progress()
+                    raise LowSpaceError(released[0].message)
+
+    def _context(self, executor: Executor) -> RunContext:
+        return RunContext(executor, self._listener, self._is_cancelled, self._notify)
+
+    def _take(self, workers: LocalExecutor, split_factor: int) -> PartOutcome:
+        request, attempt, waiting = self._request, self._attempt, self._waiting
+        started_at = time.time()
+        with open_shared(request, self._listener) as storage, contextlib.ExitStack() as held:
             joining = Joining(request, storage, started_at, waiting, self._notify, held)
-            context = RunContext(
-                workers.electing(joining), self._listener, self._is_cancelled, self._notify
-            )
+            context = self._context(workers.electing(joining))
             with contextlib.closing(StoreSource(request, context, is_renewed=False)) as source:
                 stores = source.stores
                 part = joining.joined(stores.ident.api_version)
@@ -298,7 +277,7 @@ class _ShareRun:
                     is_part=True,
                     has_schemas=_has_schemas(request, part.scope),
                     records=records_of(store_id),
-                    split_factor=attempt.split_factor,
+                    split_factor=split_factor,
                     lock_lookup_regions=quorum.local_lookup_regions(store_id)
                     if quorum.is_dead
                     else None,
@@ -427,12 +406,7 @@ def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -
     with noting_gc(part.folder):
         is_known = check_snapshot_safe_point(setup, setup.stores)
     if setup.split_factor:
-        try:
-            require_gc_held(setup, setup.stores)
-        except UnprotectedError as e:
-            raise ShortageError(
-                f"{setup.stores.path}: the store's volume is low on space; {e}"
-            ) from None
+        require_gc_held(setup, setup.stores)
     has_gc = part.state.is_live and not scope.is_raw
     if has_gc and not is_known and may_be_collected(scope.end_ts, setup.start_time):
         message = describe_unknown_safe_point(scope.end_ts)
