@@ -25,25 +25,23 @@ from bkctl.backup.incremental.base_selection import find_unfinished, with_reache
 from bkctl.backup.incremental.recent_base import waited_for_base
 from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.plaintext import check_encrypted_store
-from bkctl.backup.publish.br_schemas import find_schemas, with_schemas
-from bkctl.backup.publish.cache_update import update_cache
+from bkctl.backup.publish.br_schemas import find_schemas
 from bkctl.backup.publish.claim import claim_directory
 from bkctl.backup.publish.keyspaces import read_keyspaces, with_keyspaces
+from bkctl.backup.publish.publication import FinishedBackup, publish_backup
 from bkctl.backup.publish.report import (
     describe_store_problems,
-    make_meta,
     refusal_report,
     require_report_fits,
 )
 from bkctl.backup.publish.resume import lacks_seal, was_started_by_table
 from bkctl.backup.publish.run_summary import summarize_run
 from bkctl.backup.publish.throughput import PaceNotes
-from bkctl.backup.publish.unknown_features import with_unknown_features
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.second_scan import SecondScan
 from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.codec.tso import format_ts
-from bkctl.errors import GcPassedError, RepositoryLockedError, StorageError
+from bkctl.errors import GcPassedError, RepositoryLockedError
 from bkctl.keys import KeyRange
 from bkctl.process.events import Listener, Listeners, Routine
 from bkctl.process.folders import refuse_work_dir_in
@@ -53,10 +51,8 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.listing import Catalog
-from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.locking.lock import RepositoryLock, of_store, repository_lock
 from bkctl.repository.read.table_key_ranges import key_selector, keys_to_back_up
-from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.gc_check import GcCheck, check_gc, has_accepted_gc
 from bkctl.source.interface import allow_omission, has_unreadable_keys, scan_plan
 from bkctl.source.model.base import BaseBackup
@@ -366,7 +362,7 @@ def confirm(scanned: ScannedBackup, confirmer: Confirmer, context: RunContext) -
         report = with_keyspaces(report, keyspaces, setup.base, setup.stores.ident.api_version)
         report = confirmer.confirmed(
             report,
-            make_meta(setup, result).files,
+            tuple(result.files),
             setup.storage,
             setup.scope.window,
             setup.scope.api_version,
@@ -390,33 +386,27 @@ def publish(
     if result.failures or result.cancelled:
         claimed.backup_dir.write_report(report)
         return report
-    meta, request = make_meta(setup, result, is_partial=report.is_damaged), setup.request
-    if setup.has_schemas and not setup.storage.discards:
-        meta, notes = with_schemas(
-            claimed.backup_dir,
-            meta,
-            report.covered or (),
-            request.cipher,
-            required=bool(request.schemas),
-            wanted=request.tables,
-            notify=notify,
-        )
-        report = structs.replace(report, notes=(*report.notes, *notes))
-    # A backup file can span TiDB's meta keys although no store has any.
-    is_tidb = may_have_schemas(file for each in scanned.plan.read.reads for file in each.files)
-    files = meta.files if is_tidb else ()
-    report = with_unknown_features(report, files, setup.storage, setup.base.chain, request, notify)
+    request, backup_dir, reads = setup.request, claimed.backup_dir, scanned.plan.read.reads
+    backup = FinishedBackup(
+        backup_dir=backup_dir,
+        scope=setup.scope,
+        files=tuple(result.files),
+        base=setup.base,
+        tables=request.tables,
+        request=request,
+        has_schemas=setup.has_schemas,
+        requires_schemas=bool(request.schemas),
+        # A backup file can span TiDB's meta keys although no store has any.
+        may_be_tidb=may_have_schemas(file for each in reads for file in each.files),
+    )
+    cleanups = (
+        partial(backup_dir.remove_unnamed, {file.name for file in backup.files}),
+        partial(remove_checkpoints, setup.storage, setup.name),
+    )
     report = structs.replace(report, lineages=claimed.lineages)
-    retain_bases_of(setup.storage, report)
-    report = with_catalog_fields(claimed.backup_dir, meta, report)
-    report = claimed.backup_dir.publish(meta, report, repository.lock.check)
+    report = publish_backup(backup, report, repository.lock.check, cleanups, notify)
     if request.gc_hold is not None:
         request.gc_hold.move_on()
-    with contextlib.suppress(StorageError):  # the backup is already published
-        claimed.backup_dir.remove_unnamed({file.name for file in meta.files})
-    with contextlib.suppress(StorageError):
-        remove_checkpoints(setup.storage, setup.name)
-    update_cache(claimed.backup_dir, report)
     return report
 
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.backup.publish.report import make_meta, with_statistics
+from bkctl.backup.publish.report import with_statistics
 from bkctl.backup.state import BackupSetup
 from bkctl.errors import BkctlError
 from bkctl.keys import NO_KEYS, KeySet
@@ -58,7 +58,7 @@ class SecondScan(Struct):
             contents=tuple(sorted(contents, key=lambda each: each.keys.start_key)),
             repairs=tuple(dict.fromkeys((*report.repairs, *second.repairs))),
         )
-        return with_statistics(report, first), make_meta(self.setup, first).files, keys
+        return with_statistics(report, first), tuple(first.files), keys
 
     def _scan(self, keys: KeySet) -> RunResult:
         """Save `keys` in full. Raise BkctlError unless the result has every write to them."""

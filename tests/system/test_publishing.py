@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from bkctl import __version__
 from bkctl.backup import pipeline
+from bkctl.backup.publish import publication
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import CorruptionError, OutageError, StorageError, TempSpaceError
 from bkctl.maintain.copy import backup as copying
@@ -29,6 +30,7 @@ pytestmark = pytest.mark.usefixtures("one_process")
 __all__ = ["site"]
 WITH_KEY = *KEY, "ab" * 16
 WRITERS = {"backup": pipeline, "merge": merge}
+PUBLISHERS = {"backup": publication, "merge": merge}
 
 
 @pytest.fixture(scope="module")
@@ -219,7 +221,7 @@ def test_a_corrupt_base_is_recorded(site, monkeypatch):
 
 
 def test_a_backup_protects_its_bases_and_passes_its_warnings_on(site, monkeypatch):
-    retained = calls_of(monkeypatch, pipeline, "retain_bases_of")
+    retained = calls_of(monkeypatch, publication, "retain_bases_of")
     monkeypatch.setattr(pipeline, "is_clock_behind", lambda *_: True)
     monkeypatch.setattr(pipeline, "read_keyspaces", lambda e, warn: warn(f"{e.name}: no PD") or ())
     told = site.backup("new", 3, "--incremental").stderr
@@ -232,7 +234,7 @@ def test_a_filter_selects_the_schemas(site, monkeypatch, command):
     tables = "--filter", "test.a"
     site.backup("one", 6, *tables)
     site.backup("two", 4, *tables, "--incremental")
-    calls = calls_of(monkeypatch, WRITERS[command], "with_schemas")
+    calls = calls_of(monkeypatch, PUBLISHERS[command], "with_schemas")
     assert write(site, command, *(tables if command == "backup" else ["two"])).code == 0
     assert calls[0]["wanted"].recorded == ("test.a",)
 

@@ -25,7 +25,7 @@ from msgspec import Struct
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum, is_from_store
 from bkctl.backup.parts.state import AsOf, PartState
-from bkctl.keys import KeyRange
+from bkctl.backup.publish.run_summary import add_finished
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.raft.regions import Refusal
 from bkctl.regions.plan import BackupRange, Plan
@@ -38,7 +38,6 @@ from bkctl.regions.spans import (
 )
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
 from bkctl.repository.backup_dir.report import PartNote
-from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.source.checkpoints import filter_valid_checkpoints, finished_span
 from bkctl.source.results import RunResult
 
@@ -210,14 +209,7 @@ def gather(parts_folder: PartsFolder, quorum: Quorum, plan: Plan, has_plain_keys
     )
     left = tuple(each for each in missing if each.region.id not in refusals)
     result = RunResult()
-    for each in used:
-        result.files += each.record.files
-        result.decided_locks += each.record.decided_locks
-        keys = KeyRange(each.record.start_key, each.record.end_key)
-        if each.record.is_in_full:
-            result.in_full.append(keys)
-        if each.record.content:
-            result.contents.append(ContentDigest(keys, each.record.content))
+    add_finished(result, (each.record for each in used))
     result.files.sort(key=lambda file: (file.start_key, file.name))
     # Only ranges that were skipped entirely count as unchanged.
     untouched = {each.span for each in used if each.is_skipped}

@@ -17,10 +17,10 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 
 from msgspec import Struct, field, structs
 
-from bkctl import __version__
 from bkctl.backup.confirmation import Confirmer
 from bkctl.backup.findings import replica_findings
 from bkctl.backup.incremental.base_selection import BackupIdentity, find_base
@@ -32,11 +32,10 @@ from bkctl.backup.parts.quorum import Quorum, earlier_quorums
 from bkctl.backup.parts.register import was_taken_in_time
 from bkctl.backup.parts.settings import PartSettings, read_settings
 from bkctl.backup.parts.state import PartState
-from bkctl.backup.publish.br_schemas import is_for_tables, with_schemas
-from bkctl.backup.publish.cache_update import update_cache
+from bkctl.backup.publish.br_schemas import is_for_tables
 from bkctl.backup.publish.keyspaces import with_keyspaces
+from bkctl.backup.publish.publication import FinishedBackup, publish_backup
 from bkctl.backup.publish.report import with_statistics
-from bkctl.backup.publish.unknown_features import with_unknown_features
 from bkctl.codec.tso import format_ts
 from bkctl.errors import KINDS, CorruptionError, KeyIsLockedError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
@@ -47,13 +46,10 @@ from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
-from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
-from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
-from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.outcome import uncovered_to_errors
 from bkctl.source.prover import describe_proved
@@ -520,22 +516,8 @@ class _Sealing:
         base: BaseBackup,
         lock: RepositoryLock,
     ) -> Report:
-        settings, files = self._settings, tuple(gathered.result.files)
-        window, family = settings.window, settings.family
-        raw_ranges = (RawRange(window.start_key, window.end_key, family),) if family else ()
-        meta = BackupMeta(
-            cluster_id=settings.cluster_id,
-            cluster_version="",
-            files=files,
-            start_version=settings.start_ts,
-            end_version=settings.end_ts,
-            is_raw_kv=settings.mode == "raw",
-            is_txn_kv=settings.mode == "txn",
-            raw_ranges=raw_ranges,
-            api_version=quorum.states[0].ident.api_version,
-            backup_size=sum(file.size for file in files),
-            br_version=f"bkctl {__version__}",
-        )
+        folder, settings, confirmer = self._folder, self._settings, self._confirmer
+        scope, files = settings.scope(quorum.states[0].ident.api_version), gathered.result.files
 
         def check() -> None:
             lock.check()
@@ -545,34 +527,18 @@ class _Sealing:
                     "was being sealed, so it was not published; run bkctl seal again"
                 )
 
-        if self._confirmer is not None:
-            storage = self._folder.storage
-            report = self._confirmer.confirmed(
+        if confirmer is not None:
+            report = confirmer.confirmed(
                 report,
-                meta.files,
-                storage,
-                window,
-                meta.api_version,
+                files,
+                folder.storage,
+                scope.window,
+                scope.api_version,
                 base,
                 is_live=not quorum.is_dead,
-                saw_damage=self._folder.has_damage()
-                or bool(replica_findings(storage, settings.cluster_id, self._notify)),
+                saw_damage=folder.has_damage()
+                or bool(replica_findings(folder.storage, settings.cluster_id, self._notify)),
             )
-        asks = settings.all.get("schemas") is not False
-        if asks and is_for_tables(settings.kind, meta.api_version, report.covered or ()):
-            meta, notes = with_schemas(
-                self._folder.backup_dir,
-                meta,
-                report.covered or (),
-                self._folder.storage.meta_cipher,
-                wanted=TableFilter.of_recorded(settings.tables),
-                notify=self._notify,
-            )
-            report = structs.replace(report, notes=(*report.notes, *notes))
-        request = self._confirmer.request if self._confirmer else None
-        report = with_unknown_features(
-            report, meta.files, self._folder.storage, base.chain, request, self._notify
-        )
         shares = (self._folder.read_report(each.store_id) for each in quorum.states)
         later = [each.later_commits for each in shares if each and each.later_commits]
         # A stopped store of a running cluster can be ahead, but its commits are not the last.
@@ -580,12 +546,18 @@ class _Sealing:
             # The notes start with a timestamp, so the greatest has the advice for all stores.
             report = structs.replace(report, notes=(*report.notes, max(later)))
         warnings = list(self._describe_store_problems(quorum))
-        retain_bases_of(self._folder.storage, report)
-        report = with_catalog_fields(self._folder.backup_dir, meta, report)
-        report = self._folder.backup_dir.publish(meta, report, check)
-        with contextlib.suppress(StorageError):  # the backup is already published
-            self._folder.clear(file.name for file in files)
-        update_cache(self._folder.backup_dir, report)
+        backup = FinishedBackup(
+            backup_dir=folder.backup_dir,
+            scope=scope,
+            files=tuple(files),
+            base=base,
+            tables=TableFilter.of_recorded(settings.tables),
+            request=confirmer.request if confirmer else None,
+            has_schemas=settings.all.get("schemas") is not False
+            and is_for_tables(scope.kind, scope.api_version, report.covered or ()),
+        )
+        clear = partial(folder.clear, [file.name for file in files])
+        report = publish_backup(backup, report, check, [clear], self._notify)
         for warning in warnings:
             self._notify(warning)
         return report

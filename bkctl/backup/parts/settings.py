@@ -16,6 +16,7 @@ from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backup_dir.sealed_claim import run_id_in
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, PART_SETTING
 from bkctl.repository.catalog.summary import parse_claim, settings_in
+from bkctl.source.model.scope import Scope
 from bkctl.storage.base import DeniedError
 from bkctl.store.datadir.store_ident import has_plain_keys
 
@@ -58,9 +59,10 @@ class PartSettings(Struct, frozen=True):
         """The key range to back up."""
         return KeyRange(self.start_key, self.end_key)
 
-    @property
-    def kind(self) -> str:
-        return "incr" if self.start_ts else "raw" if self.mode == "raw" else "full"
+    def scope(self, api_version: int) -> Scope:
+        """Return the time range and key range, for stores of `api_version`."""
+        keys, is_raw = (self.start_key, self.end_key), self.mode == "raw"
+        return Scope(self.end_ts, self.start_ts, *keys, is_raw, self.family, api_version)
 
     def has_plain_keys(self, api_version: int) -> bool:
         return has_plain_keys(self.mode == "raw", api_version)

@@ -1,4 +1,4 @@
-"""Build a backup's report and its backupmeta from the results of a run."""
+"""Build a backup's report from the results of a run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from operator import xor
 
 from msgspec import structs
 
-from bkctl import __version__
 from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.lineage import capture_lineage
 from bkctl.backup.request import BackupRequest
@@ -26,7 +25,6 @@ from bkctl.repository.backup_dir.report import (
     StoreLineage,
 )
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, without_lost_keys
-from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.model.context import ReadPlan
@@ -212,27 +210,4 @@ def failed_report(request: BackupRequest, error: BkctlError, start_time: float) 
         storage=str(request.storage),
         codec=request.sst.compression.codec,
         started_at=start_time,
-    )
-
-
-def make_meta(setup: BackupSetup, result: RunResult, *, is_partial: bool = False) -> BackupMeta:
-    """Build the backup metadata (backupmeta) once all key ranges are backed up.
-
-    Keys that were lost to corruption may be missing from the backup.
-    """
-    scope, ident = setup.scope, setup.stores.ident
-    raw_ranges = (RawRange(scope.start_key, scope.end_key, scope.family),) if scope.is_raw else ()
-    return BackupMeta(
-        cluster_id=ident.cluster_id,
-        cluster_version="",
-        files=tuple(result.files),
-        start_version=scope.start_ts,
-        end_version=scope.end_ts,
-        is_raw_kv=scope.is_raw,
-        is_txn_kv=not scope.is_raw,
-        raw_ranges=raw_ranges,
-        api_version=ident.api_version,
-        backup_size=sum(file.size for file in result.files),
-        br_version=f"bkctl {__version__}",
-        is_partial=is_partial,
     )
