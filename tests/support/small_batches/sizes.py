@@ -164,6 +164,7 @@ maintain.fetch.download _CHUNK _MIN_CHUNK
 mvcc.scan.default_cf_values _FEW
 mvcc.scan.lock_watch _MOST_BYTES
 mvcc.scan.overlay_records _HASH_BYTES
+pitr.replay.later_backups _MOST_UNREAD_BYTES
 pitr.replay.loss_signs MOST_RECORDS
 pitr.replay.row_audit _MOST_KEYS
 raft.raft_apply.apply_process _COPY_BYTES
