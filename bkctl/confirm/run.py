@@ -2,7 +2,7 @@
 
 1. total     an incremental backup's changes, and compare checksums where TiKV has other totals
 2. sample    compare short runs pair by pair, and validate a few new files
-3. compare   checksums while there is time: first where GC may have hidden a delete, then in turn
+3. compare   checksums while there is time: where GC may have hidden a delete, and in turn
 4. examine   after a difference that no import explains, all other keys too
 5. scan      the keys that differ again, in full and from new snapshots
 6. ask       TiKV again about those that still differ, because an import changes the past
@@ -173,11 +173,9 @@ class _Run:
         if not request.is_archive:
             self._compare_sample(keys, pieces, is_brief=is_brief)
         # A delete that GC has removed is missing from TiKV's totals, even if the backup lacks it.
-        if equal and self._may_be_collected():
-            rewritten = equal & request.rewritten()
-            equal -= rewritten
-            unequal += self._compare_checksums(rewritten, pieces)
-        due, turns = self._compare_share(pieces)
+        rewritten = equal & request.rewritten() if equal and self._may_be_collected() else NO_KEYS
+        equal -= rewritten
+        due, turns = self._compare_rewritten_and_share(rewritten, pieces)
         result = Confirmation(turns=turns)
         if self._suspects:
             result = self._examine(pieces, result, is_complete=not left_out)
@@ -215,6 +213,22 @@ class _Run:
         own = (each for each in readable if any(map(keys.meets, each.keys.ranges)))
         self._sums.compare(due := next_pieces(own, first_cursor(self._draft.report.end_ts), 1))
         return due
+
+    def _compare_rewritten_and_share(
+        self, rewritten: KeySet, pieces: list[Piece]
+    ) -> tuple[list[Piece], tuple[int, int]]:
+        """Do as `_compare_share`, and compare the pieces that have `rewritten` keys too.
+
+        In a large cluster, those could take all the time each night, so they get half of it first.
+        """
+        deadline = self._deadline
+        self._deadline = (time.monotonic() + deadline) / 2
+        first = self._compare_checksums(rewritten, pieces) if rewritten else []
+        was_cut_short, self._deadline = time.monotonic() > self._deadline, deadline
+        due, turns = self._compare_share(pieces)
+        if was_cut_short:
+            self._sums.compare(first)
+        return [*first, *due], turns
 
     def _may_be_collected(self) -> bool:
         """Return whether GC may have removed deletes that are newer than the base backup."""

@@ -33,6 +33,7 @@ from bkctl.confirm import cluster, run, sample
 cluster._CORE_SHARE = sample.PLACES = register.CLOCK_SKEW_MS = run_round.CLOCK_SKEW_MS = 0
 """
 ROW = row_key(102, number(1000))
+KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
 
 
 def night(shop, *options, code=0, patch=WITHOUT_SAMPLE):
@@ -262,6 +263,27 @@ def test_the_chain_is_downloaded_only_where_gc_may_have_hidden_a_delete(shop):
 
 
 @pytest.mark.thorough
+def test_rewritten_keys_leave_time_for_the_rotation(shop):
+    patch = f"""{WITHOUT_SAMPLE}
+import time, types
+skipped = 0
+run.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() + skipped)
+def take_all_time(self, keys, pieces, usual=run._Run._compare_checksums):
+    global skipped
+    if keys:
+        skipped += self._deadline - run.time.monotonic() + 1
+    return usual(self, keys, pieces)
+run._Run._compare_checksums = take_all_time
+"""
+    night(shop)
+    shop.put(ROW, b"new")
+    shop.collect_garbage()
+    report, said = night(shop, patch=patch)
+    assert_confirmed(report, said)
+    assert (has_checksum(shop, ROW), has_checksum(shop, row_key(103, number(1)))) == (True, True)
+
+
+@pytest.mark.thorough
 def test_a_night_through_the_hosts_is_confirmed(shop, tmp_path):
     def back_up():
         words = [each for each in shop.backup_words() if not str(each).startswith("--db")]
@@ -308,3 +330,24 @@ changes.ChangeQuery._may_ask = may_ask
         released.set()
     assert (found["changes_share"], "interrupted" in found["reason"]) == (0, True)
     assert shop.is_saved()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("options", [(), KEY], ids=["plaintext", "encrypted"])
+def test_a_resumed_night_is_confirmed_by_totals(shop, options):
+    night(shop, *options)
+    shop.change()
+    shop.put(ROW, b"before the interruption")
+    patch = f"""{WITHOUT_SAMPLE}
+from bkctl import errors
+from bkctl.backup import pipeline
+def fail(*_):
+    raise errors.StorageError("the disk is full")
+pipeline.confirm = fail
+main()
+"""
+    assert "the disk is full" in beside(*shop.backup_words(*options), script=patch).stderr
+    shop.put(ROW, b"after it")
+    report, said = night(shop, "--resume", *options)
+    assert_confirmed(report, said)
+    assert (report["resumed"] > 0, has_checksum(shop, ROW)) == (True, False)
