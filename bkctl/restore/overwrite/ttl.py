@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import physical_ms, to_datetime
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.overwrite.differences import span_of
 from bkctl.tidb.schema.ddl import quoted
@@ -18,6 +18,7 @@ from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_info import read_model
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.decode_column import texts
+from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.table_decoder import TableRows
 
 _HOUR, _DAY = 3600, 86400
@@ -53,12 +54,12 @@ class ExpiryWatch:
         keys, rows = (each.take(span).take(is_put) for each in (changes.keys, changes.values))
         try:
             return bool(len(keys)) and self._has_old_row(table, keys, rows)
-        except CorruptionError:
+        except (CorruptionError, UsageError):  # The row, or a default, cannot be decoded.
             return True
 
     def _has_old_row(self, table: TableInfo, keys: ByteStrings, rows: ByteStrings) -> bool:
         """Return False only if each row is known to be within the table's TTL."""
-        model = read_model(table.document, table.full_name)
+        model = with_read_time(read_model(table.document, table.full_name), self._ts)
         ttl = model.ttl
         column = next(
             (e for e in model.columns if ttl and e.name.folded == ttl.column.folded), None

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("at_once")
 HOUR, DAY, YEAR, DAY_HOUR = 4, 5, 9, 19
 TTL = {"column": name_of("at"), "interval_expr": "30", "interval_time_unit": DAY, "enable": True}
 DISABLE = "ALTER TABLE `test`.`events` TTL_ENABLE='OFF';"
-RECENT, OLD, TIMELESS, DAMAGED = range(4)
+RECENT, OLD, TIMELESS, DAMAGED, UNSET = range(5)
 KEY = {
     "fk_name": name_of("fk"),
     "ref_table": name_of("parent"),
@@ -40,7 +40,10 @@ def night(tmp_path_factory):
     folder = tmp_path_factory.mktemp("night")
     store, tidb = opened(folder / "store-1")
     with store:
-        columns = [column(1, "id", 515, 8), column(2, "at", 128, 12)]
+        columns = [
+            column(1, "id", 515, 8),
+            column(2, "at", 128, 12) | {"origin_default": "CURRENT_DATE"},
+        ]
         by_v = index(1, "iv") | {"idx_cols": [{"name": name_of("v"), "offset": 1, "length": -1}]}
         tables = {
             name: tidb.create_table("test", name, cache_table_status=0, **more)
@@ -52,6 +55,7 @@ def night(tmp_path_factory):
         }
         for handle, row in enumerate((row_of_age(10), row_of_age(40), row_v2({2: None}), b"\x80")):
             tidb.put(row_key(tables["events"]["id"], number(handle)), row)
+        tidb.put(row_key(tables["events"]["id"], number(UNSET)), row_v2({9: b"x"}))
         for name in ("parent", "child"):
             tidb.insert(tables[name]["id"], 1, b"1")
         tidb.put(TablePart(tables["child"]["id"], 1).prefix + b"1", b"0")
@@ -78,6 +82,7 @@ def alter(cluster, table, **fields):
     [
         (RECENT, {}, 0),
         (TIMELESS, {}, 0),
+        (UNSET, {}, 0),
         (OLD, {}, 8),
         (DAMAGED, {}, 8),
         (OLD, {"interval_expr": "9999", "interval_time_unit": YEAR}, 0),
