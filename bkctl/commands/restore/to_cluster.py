@@ -238,7 +238,6 @@ def into_cluster(
 
 
 def _status(result: ClusterResult, *, dry_run: bool) -> str:
-
     if result.findings:
         return "damaged"
     if result.differences:

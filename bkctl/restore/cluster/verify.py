@@ -4,9 +4,9 @@ The keys and the expected totals come from the request and the backups' metadata
 plan. The totals are the number of pairs, their size, and the XOR of their CRC-64s. backupmeta has
 them where only the full backup has files for a range. Where later backups change a whole file
 of it, `ChangedSums` derives them; if the cluster then differs, the chain is read and decides.
-Elsewhere the chain is read too, if possible while the loader has a copy of the largest file, whose
-SHA-256 is checked again here. The same error in an even number of pairs cancels in the XOR, so each
-range's first pairs are compared too.
+Elsewhere the chain is read too, if possible while the loader has a copy of the largest file. The
+same error in an even number of pairs cancels in the XOR, so each range's first pairs are compared
+too.
 
 TiKV computes its totals itself, from the pairs that a scan would return. The pairs are read back
 instead if it refuses, for RawKV, and from files that were not verified, because a malformed key

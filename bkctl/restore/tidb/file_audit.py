@@ -1,4 +1,4 @@
-"""Checks what the reader of a backup chain returns against backupmeta, for `--verify`.
+"""Checks what the reader of a backup chain returns against backupmeta.
 
     each range   its pairs must be the newest of the versions that were read from the files
     each file    its SHA-256, and the totals of those versions over all ranges, must be as recorded

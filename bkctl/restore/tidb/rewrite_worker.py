@@ -26,7 +26,7 @@ class Slice(Struct, frozen=True):
     - `source`: the range as it is in the backup, and its files.
     - `part`: how to rewrite it.
     - `name`, `table_id`: the table's name in the backup, and its ID in the target cluster.
-    - `shape`: with `--verify`, how to hash the range before it is rewritten.
+    - `shape`: if the restore is verified, how to hash the range before it is rewritten.
     - `hasher`: set for a global index and for the rows of its table, which are compared.
 
     It has no partition definitions, because there can be thousands.

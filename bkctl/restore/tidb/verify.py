@@ -1,8 +1,9 @@
 """Compares the loaded tables with the backup, without the code that plans or rewrites them.
 
 Partitions, indexes and columns are matched by name. Both sides are reduced to a SHA-256 of the keys
-after their prefix, and of the rows' decoded columns. Index values can contain IDs, so they are
-compared only if those are unchanged; ADMIN CHECK TABLE compares them with the rows in any case.
+after their prefix, and of the rows' decoded columns. A row that was already corrupt in the source
+is compared as bytes. Index values can contain IDs, so they are compared only if those are
+unchanged; ADMIN CHECK TABLE compares them with the rows in any case.
 
 The backup's side is computed while the loader reads it, if that reads exactly the same files and
 keys. Any other range is downloaded again. `file_audit` checks the reader that both use.
@@ -46,6 +47,9 @@ from bkctl.tidb.tablecodec import TablePart, part_of
 from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.supported_features import read_known_model
 from bkctl.tidb.values.table_decoder import TableRows
+
+_Column = tuple[int | str, ByteStrings, Mask | bool]
+"""The name of a hash, the strings to add to it, and which of them are NULL."""
 
 
 class Digest(Struct, frozen=True):
@@ -97,18 +101,30 @@ class Shape(Struct, frozen=True):
         deque(self.hashing(batches, found), maxlen=0)
         return found[0]
 
-    def _columns(self, batch: PairBatch) -> Iterator[tuple[int | str, ByteStrings, Mask | bool]]:
+    def _columns(self, batch: PairBatch) -> Iterator[_Column]:
         suffixes = batch.keys.trimmed(len(self.part.prefix), 0)
         yield 0, suffixes, False
         if self.table is None:
             if self.with_values:
                 yield 1, batch.values, False
+        else:
+            yield from _cells(self.table, suffixes, batch.values)
+
+
+def _cells(table: Table, handles: ByteStrings, values: ByteStrings) -> Iterator[_Column]:
+    """Yield the columns of some rows, and the stored bytes of each row that cannot be decoded."""
+    stored = [each for each in table.columns if not (each.is_virtual or each.hidden)]
+    try:
+        rows = TableRows(table, handles, values)
+        columns = [(each.name.folded, rows.cells(each)) for each in stored]
+    except DamagedRowError:
+        if (count := len(values)) == 1:
+            yield from ((1, handles, False), (1, values, False))
             return
-        rows = TableRows(self.table, suffixes, batch.values)
-        for column in self.table.columns:
-            if not (column.is_virtual or column.hidden):
-                cells = rows.cells(column)
-                yield column.name.folded, cells.values, cells.is_null
+        for half in ((0, count // 2), (count // 2, count)):
+            yield from _cells(table, handles.slice(*half), values.slice(*half))
+    else:
+        yield from ((name, cells.values, cells.is_null) for name, cells in columns)
 
 
 class _Part(Struct, frozen=True):
@@ -145,10 +161,7 @@ class _Comparison(Struct, frozen=True):
         """Return the number of pairs in the cluster, and how they differ from the backup, or ""."""
         part, pd = self.part, host.loader.stores.pd
         pages = pages_at(StoreClient(pd, is_background=True), pd.tso(), *self.bounds)
-        try:
-            found = part.new.digest(PairBatch.of_columns(*page) for page in pages)
-        except DamagedRowError as e:
-            return 0, f"the {part.label} differ from the backup: one cannot be decoded: {e}"
+        found = part.new.digest(PairBatch.of_columns(*page) for page in pages)
         if found == expected:
             return found.pairs, ""
         how = f"{found.pairs:,} instead of {expected.pairs:,}"

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.codec.strings import ByteStrings
+from bkctl.tidb.rewrite import id_mapping
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
 from tests.support.restore.tables import Made, in_use, restore
@@ -37,6 +39,9 @@ def made(tmp_path_factory):
             models.append(tidb.create_table("shop", name, **fields))
             tidb.count("shop", "TID", models[-1]["id"], last_id)
             tidb.put(row_key(models[-1]["id"], number(1)), row_v2({2: b"x"}))
+        models.append(tidb.create_table("shop", "corrupt"))
+        for handle, row in enumerate((row_v2({2: b"x"}), b"\x80", row_v2({2: b"y"}))):
+            tidb.put(row_key(models[-1]["id"], number(handle)), row)
         end_ts = tidb.mark()
         store.set_regions([(2, b"", b"", 1)])
         store.write_region_map(folder / "store.regions.json")
@@ -79,6 +84,19 @@ def test_a_restore_is_verified_by_default(made, tmp_path, options, pairs):
     with in_use(made, tmp_path) as (cluster, _, sql):
         done = restore(made, cluster, sql, *EXPIRING, *options, "--json")
     assert (done.code, done.document["pairs_read_back"]) == (0, pairs)
+
+
+@pytest.mark.parametrize(("copied", "code"), [(b"\x80", 0), (b"\x80\0", 5)])
+def test_a_row_that_was_corrupt_in_the_source_is_compared_as_bytes(
+    made, tmp_path, monkeypatch, copied, code
+):
+    def renumber(values):
+        return ByteStrings.of([copied if each == b"\x80" else each for each in values.tolist()])
+
+    monkeypatch.setattr(id_mapping, "without_checksums", renumber)
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        done = restore(made, cluster, sql, "--filter", "shop.corrupt", "--json")
+    assert (done.code, done.document["pairs_read_back"]) == (code, 3), done.stderr
 
 
 @pytest.mark.parametrize(("name", "next_id"), [("tiny", 121), ("lowered", 100)])
