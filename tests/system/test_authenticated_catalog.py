@@ -247,3 +247,10 @@ def test_a_prune_without_the_key_deletes_nothing_that_one_with_the_key_keeps(tmp
     assert removed
     assert site.run("prune", "--keep-last", 1).code == 0
     assert site.run("verify", "--all").code == 0
+
+
+@pytest.mark.parametrize("key", [(), KEY])
+def test_show_refers_to_the_manual_only_if_br_cannot_read_the_metadata(upgraded, key):
+    assert "see docs/br.md" in upgraded.run("show", "old", *key).stdout
+    (line,) = (e for e in upgraded.run("show", "tue", *key).stdout.splitlines() if "br rest" in e)
+    assert "docs/br.md" not in line

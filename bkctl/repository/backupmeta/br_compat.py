@@ -55,15 +55,16 @@ def least_br(layout: str, *, has_bare_database: bool) -> str:
 
 
 def describe_br_reader(
-    layout: str, api_version: int, *, is_encrypted: bool, least: str = ""
+    layout: str, api_version: int, *, is_half_encrypted: bool, least: str = ""
 ) -> str:
     """Return a phrase that names the br command that can restore a backup, like "br restore raw".
 
     `layout` is the kind of backup: `raw`, `txn`, `full` (TiDB tables) or `none`. `least` is the
-    oldest br version that can read the backup, or "" if all versions can.
+    oldest br version that can read the backup, or "" if all versions can. `is_half_encrypted` means
+    that only the data is encrypted, as by bkctl 0.23 or earlier.
     """
     # br expects backupmeta to be encrypted too, and computes wrong Regions for API V2 RawKV data.
-    is_tricky = is_encrypted or (layout == RAW and api_version == API_V2)
+    is_tricky = is_half_encrypted or (layout == RAW and api_version == API_V2)
     since = f" of br {least} or newer" if least else ""
     hint = ", but see docs/br.md" if is_tricky and layout != NONE else ""
     return f"{_READERS[layout]}{since}{hint}"

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 from bkctl.codec.size import format_size
 from bkctl.codec.tso import compose, format_ts, physical_ms
 from bkctl.repository.backup_dir.report import KeyRange
-from bkctl.repository.backupmeta.br_compat import describe_br_reader
+from bkctl.repository.backupmeta.authenticated_meta import Trust
+from bkctl.repository.backupmeta.br_compat import describe_br_reader, is_own
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
 from bkctl.ui.reports.keyspaces import print_keyspaces
@@ -207,9 +208,10 @@ def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str,
     if facts.mode:
         yield "mode", facts.mode
     if meta is not None:
-        is_encrypted = any(file.cipher_iv for file in meta.files)
+        is_earlier = is_own(meta.br_version) and facts.trust is Trust.UNAUTHENTICATED
+        is_half = is_earlier and any(file.cipher_iv for file in meta.files)
         reader = describe_br_reader(
-            facts.layout, meta.api_version, is_encrypted=is_encrypted, least=facts.least_br
+            facts.layout, meta.api_version, is_half_encrypted=is_half, least=facts.least_br
         )
         yield "br", f"{facts.layout} ({reader})"
     if facts.end_ts:

@@ -25,7 +25,8 @@ def test_the_layout_is_detected_from_the_header_fields(
 
 def test_the_br_command_hint_refers_to_known_caveats() -> None:
     assert (
-        describe_br_reader("txn", API_V2, is_encrypted=False) == "br restore txn of br 7.1 or newer"
+        describe_br_reader("txn", API_V2, is_half_encrypted=False)
+        == "br restore txn of br 7.1 or newer"
     )
-    assert "see docs/br.md" in describe_br_reader("txn", API_V1, is_encrypted=True)
-    assert "see docs/br.md" in describe_br_reader("raw", API_V2, is_encrypted=False)
+    assert "see docs/br.md" in describe_br_reader("txn", API_V1, is_half_encrypted=True)
+    assert "see docs/br.md" in describe_br_reader("raw", API_V2, is_half_encrypted=False)
