@@ -254,3 +254,11 @@ def test_show_refers_to_the_manual_only_if_br_cannot_read_the_metadata(upgraded,
     assert "see docs/br.md" in upgraded.run("show", "old", *key).stdout
     (line,) = (e for e in upgraded.run("show", "tue", *key).stdout.splitlines() if "br rest" in e)
     assert "docs/br.md" not in line
+
+
+def test_a_backup_of_another_key_displaces_none_that_the_key_of_prune_opens(site):
+    site.backup("foreign", 2, *OTHER_KEY)
+    assert {"mon", "tue"} & site.pruned("--keep-last", 1, *KEY) == {"mon"}
+    prune = "prune", "--keep-last", 1, "--dry-run", "--warnings-only"
+    assert "another encryption key" in site.run(*prune, *KEY).stderr
+    assert site.run(*prune, *OTHER_KEY).stderr == ""

@@ -23,7 +23,8 @@ and those that end in the future (a clock was wrong, and all later backups would
 The rules are applied once more among the backups that a restore accepts, so that a corrupt chain
 takes no place from an intact one, and again among the chains in which no check has found wrong
 data. A finding never makes a backup expire earlier. Likewise, a backup without an HMAC, which
-anybody can write, takes no place from one that has it. That rule needs no key.
+anybody can write, takes no place from one that has it. That rule needs no key. With the key,
+neither does a backup whose HMAC is of another key.
 """
 
 from __future__ import annotations
@@ -71,6 +72,10 @@ class RetentionPolicy(Struct, frozen=True):
         return self == RetentionPolicy()
 
 
+_OTHER_KEY = (
+    "some backups are kept only because the newer ones have another encryption key. If the key was "
+    "rotated, give prune the new one; otherwise find out who has written those backups"
+)
 _SCHEDULE_INTERVALS, _SHORTEST_INTERVAL, _JITTER = 4, 45, 1.5
 
 WasDropped = Callable[[ScopedTable, BackupSummary], bool]
@@ -261,6 +266,10 @@ def _kept_as_intact(
     if 0 < len(with_hmac) < len(intact):
         for backup, why in _kept_by_rules(with_hmac, policy, keeps_oldest=False):
             yield backup, f"{why}, of the backups with an HMAC", ""
+    of_key = [each for each in with_hmac if each.facts.trust is Trust.AUTHENTICATED]
+    if 0 < len(of_key) < len(with_hmac):
+        for backup, why in _kept_by_rules(of_key, policy, keeps_oldest=False):
+            yield backup, f"{why}, of the backups with this key", _OTHER_KEY
     if 0 < len(intact) < len(newest_first):
         for backup, why in _kept_by_rules(intact, policy):
             yield backup, f"{why}, of the intact backups", ""
