@@ -262,3 +262,26 @@ def test_a_backup_of_another_key_displaces_none_that_the_key_of_prune_opens(site
     prune = "prune", "--keep-last", 1, "--dry-run", "--warnings-only"
     assert "another encryption key" in site.run(*prune, *KEY).stderr
     assert site.run(*prune, *OTHER_KEY).stderr == ""
+
+
+def test_a_filtered_job_warns_once_of_a_new_key_and_its_earlier_series_is_archived(tmp_path):
+    site, second = EncryptedSite(tmp_path), ("--filter", "test.b")
+
+    def status_codes():
+        return {site.run("status", "--max-age", "5d", *key).code for key in ((), OTHER_KEY)}
+
+    site.backup("a1", 9, *FILTER, *KEY)
+    site.backup("b1", 9, *second, *KEY)
+    assert "the encryption key is not that of" in site.backup("a2", 3, *FILTER, *OTHER_KEY).stderr
+    assert status_codes() == {9}  # The second job may have stopped.
+    assert site.backup("b2", 3, *second, *OTHER_KEY).stderr == ""
+    assert status_codes() == {0}
+
+
+def test_a_stopped_job_is_not_taken_for_a_rotation_of_its_key(tmp_path):
+    site = EncryptedSite(tmp_path)
+    site.backup("b1", 10, "--filter", "test.b", *OTHER_KEY)
+    site.backup("a1", 9, *FILTER, *KEY)
+    site.backup("b2", 3, "--filter", "test.b", *OTHER_KEY)
+    assert site.run("delete", "b1").code == 0
+    assert site.run("status", "--max-age", "5d").code == 9

@@ -19,7 +19,7 @@ from msgspec import Struct, structs
 from bkctl.backup.incremental.content_digests import read_contents
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, StorageError, UsageError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
 from bkctl.repository.catalog.chain import MAY_BE_WRONG
@@ -119,16 +119,23 @@ def _key_warnings(catalog: Catalog, subject: BackupIdentity) -> tuple[str, ...]:
 
     The second warning is repeated as long as an encrypted backup of this data exists.
     """
-    same_data = sorted(
-        (
-            each
-            for each in catalog.backups
-            if each.is_complete
-            and each.facts.tables == subject.tables
-            and _find_difference(each, subject) is None
-        ),
-        key=lambda each: (each.facts.reach, each.created),
-    )
+    own = [
+        each
+        for each in catalog.backups
+        if each.is_complete and (each.facts.cluster_id or 0) == subject.cluster_id
+    ]
+    same_data = [
+        e for e in own if e.facts.tables == subject.tables and _find_difference(e, subject) is None
+    ]
+    is_limited = subject.tables or subject.window != ALL_KEYS.span
+    if (
+        is_limited
+        and subject.key_check
+        and all(e.facts.key_check != subject.key_check for e in own)
+    ):
+        # Only their own key would show whether these are of the same data.
+        same_data += (each for each in own if each.facts.is_scope_hidden and not each.is_clone)
+    same_data.sort(key=lambda each: (each.facts.reach, each.created))
     encrypted = [each for each in same_data if each.facts.key_check]
     if not encrypted or subject.is_plaintext_intended:
         return ()

@@ -46,7 +46,7 @@ _PUBLIC_FIELDS = (
     *("total_kvs", "total_bytes", "size", "seconds", "started_at", "codec", "resumed", "base"),
     *("base_end_ts", "base_sha256", "merged_from", "merged_sha256", "complete_through", "stopped"),
     *("minority", "unknown", "held_back_bytes", "series", "backupmeta_sha256", "files_sha256"),
-    *("series_peers", "has_holes"),
+    *("series_peers", "key_since", "has_holes"),
 )
 _LINE = 4096
 _NOT_BOUND = ("format", "min_format", "head_sha256", "sha256")

@@ -23,8 +23,8 @@
      "unknown": {"release", "tables"},
      "held_back_bytes",
      "keyspaces": [{"id", "name", "state"}...],
-     "series", "series_peers": [hashes...], "has_holes": true, "has_unauthenticated_source": true,
-     "adopted": [hashes...], "is_public": true, "files_sha256",
+     "series", "series_peers": [hashes...], "key_since", "has_holes": true,
+     "has_unauthenticated_source": true, "adopted": [hashes...], "is_public": true, "files_sha256",
      "backupmeta_sha256"}
 
 Keys are raw user keys in upper-case hexadecimal, timestamps are TSOs, sizes are bytes, and
@@ -63,6 +63,7 @@ optional:
     keyspaces          all keyspaces of an API V2 cluster; omitted if they are unknown
     series, adopted    of an encrypted backup: an opaque ID of its scope, and the unauthenticated
                        backups that it vouches for
+    key_since          with `series`: the time of the repository's first backup with this key
     is_public          this is the public report of an encrypted backup (see `public_view`), and
                        `files_sha256` is the hash of its backupmeta.files
     backupmeta_sha256  64 hex digits, set on publishing; the only checksum of backupmeta
@@ -261,6 +262,7 @@ class Report(Struct, frozen=True):
     unknown: Unknown | None = None
     series: str = ""
     series_peers: tuple[str, ...] = ()
+    key_since: Count = 0
     has_holes: bool = False
     has_unauthenticated_source: bool = False
     adopted: tuple[str, ...] = ()
@@ -362,6 +364,7 @@ class Report(Struct, frozen=True):
             keyspaces=list(map(structs.asdict, self.keyspaces)),
             series=self.series,
             series_peers=list(self.series_peers),
+            key_since=self.key_since,
             has_holes=self.has_holes,
             has_unauthenticated_source=self.has_unauthenticated_source,
             adopted=list(self.adopted),

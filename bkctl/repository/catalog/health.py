@@ -17,7 +17,12 @@ from bkctl.repository.backup_dir.report_confirmation import describe_unsampled
 from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
-from bkctl.repository.catalog.latest import AmbiguousChoiceError, replaced_clusters, series_key
+from bkctl.repository.catalog.latest import (
+    AmbiguousChoiceError,
+    replaced_clusters,
+    rotated_series,
+    series_key,
+)
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.log_backup import LogRange
 from bkctl.repository.catalog.missing_files import find_unreadable_file
@@ -52,7 +57,7 @@ class Condition(str, Enum):
     STALE = "stale"
     """The newest data is too old, or its age is unknown."""
     ARCHIVED = "archived"
-    """No further backups are expected, as of a replaced cluster, a clone or a pinned backup."""
+    """No further backups are expected, as of a replaced cluster or key, a clone or a pinned one."""
 
 
 class Verified(Struct, frozen=True):
@@ -178,6 +183,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         except AmbiguousChoiceError as e:
             ambiguity = str(e).removeprefix(f"{catalog.url}: ")
     found: list[ChainHealth] = []
+    rotated = rotated_series(catalog.backups)
     for backups in series:
         newest = chains.expected_of(backups)
         restorable = tuple(each for each in backups if each.is_whole and not chains.problem(each))
@@ -185,7 +191,8 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         chain = tuple(chains.chain_of(best)) if best else ()
         problems = list(_problems(chains, backups, newest, records))
         is_replaced = newest.facts.cluster_id in replaced or bool(found and newest.is_clone)
-        is_retired = is_replaced or bool(found and newest.marks.is_pinned)
+        is_rotated = (newest.facts.cluster_id, newest.facts.series) in rotated
+        is_retired = is_replaced or bool(found and (is_rotated or newest.marks.is_pinned))
         if is_retired or request.is_archive:
             problems = [each for each in problems if each.finding.kind is not FindingKind.ACCESS]
         elif not any(map(_prevents_access, problems)):

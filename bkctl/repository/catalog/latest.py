@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import combinations
+from itertools import combinations, permutations
 from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
@@ -56,6 +56,27 @@ def replaced_clusters(
         one if own[1] < theirs[0] else other
         for (one, own), (other, theirs) in combinations(_cluster_times(backups), 2)
         if (own[1] < theirs[0] or theirs[1] < own[0]) and (one, other) not in concurrent
+    }
+
+
+def rotated_series(backups: Iterable[BackupSummary]) -> set[tuple[int | None, str]]:
+    """Return (cluster ID, ID of the series) for the series that have moved on to another key.
+
+    The ID of a scope depends on the key. So a key counts as rotated if another one came into use
+    after its last backup, and has as many series, so that no job can have stopped unnoticed.
+    """
+    by_key: dict[tuple[int | None, str], list[BackupSummary]] = {}
+    for each in backups:
+        if each.is_whole and each.facts.series and not each.is_clone:
+            by_key.setdefault((each.facts.cluster_id, each.facts.key_check), []).append(each)
+    ids = {key: {each.facts.series for each in own} for key, own in by_key.items()}
+    return {
+        (old[0], series)
+        for old, new in permutations(by_key, 2)
+        if old[0] == new[0]
+        and len(ids[old]) <= len(ids[new])
+        and max(e.as_of for e in by_key[old]) < min(e.facts.key_since for e in by_key[new])
+        for series in ids[old]
     }
 
 

@@ -44,11 +44,18 @@ def with_catalog_fields(backup_dir: BackupDir, meta: BackupMeta, report: Report)
         adopted=_to_adopt(catalog, earlier, storage.meta_cipher.check_value),
         series=series,
         series_peers=tuple(sorted(peers)),
+        key_since=_key_since(catalog, report, storage.meta_cipher.check_value) if series else 0,
         has_unauthenticated_source=bool(
             report.merged_from and (not sources or unauthenticated_in(sources))
         ),
         has_holes=_has_holes(catalog, backup_dir, meta, report, scope),
     )
+
+
+def _key_since(catalog: Catalog, report: Report, own_key: str) -> int:
+    """Return the time of the first backup with this key, which may have been deleted since."""
+    times = (e.facts.key_since or e.as_of for e in catalog.backups if e.facts.key_check == own_key)
+    return min(filter(None, (*times, report.end_ts)), default=0)
 
 
 def _to_adopt(catalog: Catalog, earlier: Sequence[BackupSummary], own_key: str) -> tuple[str, ...]:

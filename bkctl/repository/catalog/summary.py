@@ -216,6 +216,7 @@ class BackupFacts(Struct, frozen=True):
     adopted: tuple[str, ...] = ()
     series: str = ""
     series_peers: tuple[str, ...] = ()
+    key_since: int = 0
     has_unauthenticated_source: bool = False
     has_holes: bool = False
 
@@ -633,6 +634,7 @@ def _with_trust(facts: BackupFacts, report: Report | None, trust: Trust) -> Back
         trust=trust,
         series=report.series,
         series_peers=report.series_peers,
+        key_since=report.key_since,
         has_holes=report.has_holes,
     )
     if trust is Trust.PUBLIC:
