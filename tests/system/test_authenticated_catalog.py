@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 import random
 import shutil
 
@@ -11,7 +12,7 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.repository.backup_dir.sealed_claim import open_claim
-from bkctl.repository.catalog import cache
+from bkctl.repository.catalog import cache, summary
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
@@ -285,3 +286,41 @@ def test_a_stopped_job_is_not_taken_for_a_rotation_of_its_key(tmp_path):
     site.backup("b2", 3, "--filter", "test.b", *OTHER_KEY)
     assert site.run("delete", "b1").code == 0
     assert site.run("status", "--max-age", "5d").code == 9
+
+
+@pytest.fixture
+def large(monkeypatch):
+    """Treat all metadata as large, and return the names of the backups that are read in full."""
+    read, totals = set(), summary.MetaTotals
+
+    def recording(backup_dir):
+        read.add(backup_dir.name)
+        return totals(backup_dir)
+
+    monkeypatch.setattr(cache, "_MIN_METADATA_BYTES", 0)
+    monkeypatch.setattr(summary, "_LARGE_REPORT", 0)
+    monkeypatch.setattr(summary, "MetaTotals", recording)
+    return read
+
+
+def test_a_listing_without_the_key_uses_the_cache(tmp_path, large):
+    site = EncryptedSite(tmp_path)
+    site.backup("mon", 9, *KEY)
+    large.clear()
+    assert (site.run("status").code, large) == (0, set())
+
+
+def test_a_restore_reads_only_its_own_backups_of_the_earlier_format_in_full(tmp_path, large):
+    site = EncryptedSite(tmp_path)
+    site.earlier_format("older", 35)
+    site.earlier_format("old", 30)
+    site.backup("incr", 20, "--incremental", *KEY)
+    large.clear()
+    assert (site.restore().code, large) == (0, {"old", "incr"})
+    report = site.repo / "old/report.json"
+    before = report.stat()
+    head, rest = report.read_bytes().split(b'\n  "lineages"')
+    report.write_bytes(head + b'   "lineages"' + rest)
+    os.utime(report, ns=(before.st_atime_ns, before.st_mtime_ns))
+    done = site.restore()
+    assert (done.code, "it has no HMAC" in done.stderr) == (5, True)

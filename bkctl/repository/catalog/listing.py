@@ -469,6 +469,7 @@ def read_catalog_for(
 
     while briefs := {each.name: each for each in choose(catalog) if each.is_brief}:
         catalog = catalog.updated(read_many(in_full, briefs.values()))
+        catalog = catalog.updated(_with_adoption(catalog.backups))
     return catalog
 
 

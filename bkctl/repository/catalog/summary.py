@@ -61,6 +61,7 @@ from bkctl.repository.catalog.meta_totals import MetaTotals
 from bkctl.repository.catalog.scope import HIDDEN, BackupScope
 from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import DeniedError, MissingTargetError, ObjectInfo, Storage
+from bkctl.storage.wrapping import WrappedStorage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
 MAX_CLOCK_SKEW = 3600
@@ -454,6 +455,10 @@ def summarize(
     summary = cache.read_entry(storage, name, key, BackupSummary) if trusts_cache else None
     if summary is None or (summary.name, summary.fingerprint) != (backup_dir.name, key):
         brief = _read_brief(backup_dir, read_claim) if may_be_brief and key else None
+        if may_be_brief and key and brief is None and storage.meta_cipher is not None:
+            brief = _brief_without_hmac(
+                backup_dir, cache.read_entry(storage, name, key, BackupSummary)
+            )
         summary = brief or _read_summary(backup_dir, meta_info, read_claim)
         # The tables of a backup that br took may be encrypted.
         if summary.is_complete and summary.facts.br_tables is None and not summary.damage:
@@ -480,6 +485,8 @@ def _shared(entries: tuple[str, ...]) -> tuple[str, ...]:
 def cache_summary(backup_dir: BackupDir) -> BackupSummary | None:
     """Cache and return the summary of a backup that was just published, if the storage allows."""
     with contextlib.suppress(StorageError):
+        if backup_dir.storage.meta_cipher is not None:  # `status` may never get the key.
+            cache_summary(_without_key(backup_dir))
         return summarize(backup_dir.storage, backup_dir, fills_cache=True)
     return None
 
@@ -525,6 +532,29 @@ def _read_brief(
     return BackupSummary(
         backup_dir.name, BackupState.COMPLETE, "", claim, facts, created, is_brief=True
     )
+
+
+def _brief_without_hmac(
+    backup_dir: BackupDir, cached: BackupSummary | None
+) -> BackupSummary | None:
+    """Summarize a backup as `_read_brief` does without the key, with its `cached` adoption ID.
+
+    That ID needs all metadata, so it is computed again only for the backups that are used.
+    """
+    if cached is None or not cached.facts.adoption_id:
+        return None
+    keyless = _without_key(backup_dir)
+    brief = _read_brief(keyless, keyless.read_claim)
+    if brief is None or brief.facts.sha256 != cached.facts.sha256:
+        return None
+    return replace(brief, facts=replace(brief.facts, adoption_id=cached.facts.adoption_id))
+
+
+def _without_key(backup_dir: BackupDir) -> BackupDir:
+    """Return a backup's directory in a view of its storage that has no key."""
+    storage = WrappedStorage(backup_dir.storage)
+    storage.meta_cipher = None
+    return BackupDir(storage, backup_dir.name)
 
 
 def _read_summary(
