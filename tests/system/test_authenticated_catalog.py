@@ -110,7 +110,8 @@ def test_a_planted_backup_is_neither_latest_nor_a_base_and_is_refused_by_name(si
     own_url = bkctl("scan", "--storage", site.repo / "planted", *KEY)
     for done in site.scan("planted"), site.restore("planted"), own_url:
         assert (done.code, done.stdout) == (5, "")
-    assert site.run("verify", "planted", *KEY).code == 5
+    done = site.run("verify", "planted", *KEY)
+    assert (done.code, "move it to a repository of its own" in done.stdout) == (5, True)
     assert site.restore("planted", "--overrule", "findings").code == 8
     assert site.run("scan", "planted", "--limit", 1).code == 0
     assert "tue" not in site.pruned("--keep-last", 1, *KEY)
@@ -324,3 +325,10 @@ def test_a_restore_reads_only_its_own_backups_of_the_earlier_format_in_full(tmp_
     os.utime(report, ns=(before.st_atime_ns, before.st_mtime_ns))
     done = site.restore()
     assert (done.code, "it has no HMAC" in done.stderr) == (5, True)
+
+
+def test_a_backup_that_is_not_adopted_opens_in_a_repository_of_its_own(site):
+    site.plant("planted", 2)
+    own = site.repo.with_name("own")
+    shutil.move(site.repo / "planted", own / "planted")
+    assert bkctl("scan", "--storage", own, "--limit", 1, *KEY).code == 0

@@ -12,7 +12,7 @@ from bkctl.storage.stored import open_stored
 
 NOT_ADOPTED = (
     "it has no HMAC, and was added or changed after this repository's first authenticated backup, "
-    "so anybody may have written it"
+    "so anybody may have written it; if you trust it, move it to a repository of its own"
 )
 _MAX_REPORT_BYTES = 1 << 30
 

@@ -109,7 +109,7 @@ class ReadGate:
                 refusal = DamagedBackupError(f"backup {each.name} is refused: {NOT_ADOPTED}")
                 if self._only_shows and Overrule.FINDINGS not in self.overrules:
                     raise refusal
-                self.overrules.refuse(Overrule.FINDINGS, refusal, "Find out who has")
+                self.overrules.refuse(Overrule.FINDINGS, refusal)
 
     def admit(
         self,
