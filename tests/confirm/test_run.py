@@ -113,7 +113,7 @@ def test_tikv_is_not_asked_about_damaged_keys(tmp_path):
             key = row_key(100 + store_id, number(1000))
             cluster.commit(key, start_ts := cluster.now(), cluster.now(), bytes(300))
             store.data.write([Change("default", versioned(key, start_ts), None)])
-        at_once = "from bkctl.source.scan import remedies\nremedies._CLEANUP_PAUSES = ()"
+        at_once = "from bkctl.source.scan.retry import by_cause\nby_cause._CLEANUP_PAUSES = ()"
         assert "damaged" in night(shop, patch=at_once)[0]["reason"]
         assert not any(row_key(100 + n, number(1000)) in asked(shop) for n in (1, 2, 3))
         assert shop.run("status").document["chains"][0]["confirmed"][0]["share"] == 0
