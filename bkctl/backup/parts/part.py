@@ -54,16 +54,20 @@ from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import later_commit_notes
 from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.retries import RetryGate, cluster_asker, open_gate, require_gc_held, retry_locked
 from bkctl.source.steps import (
     CheckedPlan,
     Cover,
     Regions,
+    RetryGate,
     chosen_notes,
+    cluster_asker,
     has_table_keys,
     limited_to,
+    open_gate,
     plan_regions,
+    require_gc_held,
     require_right_mode,
+    retry_locked,
 )
 from bkctl.source.stores import Attempts, StoreSource
 from bkctl.source.workers import Executor, LocalExecutor, backup_workers

@@ -16,13 +16,18 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, compose
-from bkctl.errors import BkctlError, CancelledError, KeyIsLockedError, LowSpaceError
+from bkctl.errors import (
+    BkctlError,
+    CancelledError,
+    KeyIsLockedError,
+    LowSpaceError,
+    ReaderLostError,
+)
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.events import Routine
 from bkctl.source.gc_check import check_gc
 from bkctl.source.interface import PlannedStores, allow_omission
 from bkctl.source.results import LOCKED
-from bkctl.source.retries import ReaderLostError
 from bkctl.source.stores import opened_stores
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
 from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
