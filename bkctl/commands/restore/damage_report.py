@@ -43,11 +43,6 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
             "use another backup for them"
         )
         log.warning("gaps", message, gaps=len(uncovered.ranges))
-    warn_of_scope(request, plan)
-
-
-def warn_of_scope(request: RestoreRequest, plan: RestorePlan) -> None:
-    """Tell if the backup has only some tables."""
     newest = plan.chain[-1]
     if request.tables is None and plan.loaded.coverage.excluded & plan.requested:
         log.info(

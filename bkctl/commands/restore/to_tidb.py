@@ -112,7 +112,7 @@ def into_tidb(
             result = restore_tables(tables, tell_of_cluster, line.show)
             interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
-    damage_report.warn_of_scope(what, result.plan)
+    damage_report.warn_of_gaps(what, result.plan)
     ttl_file = None if dry_run else _save_ttl_statements(result)
     document = _document(request, result, dry_run=dry_run)
     document["ttl_file"] = ttl_file and str(ttl_file)

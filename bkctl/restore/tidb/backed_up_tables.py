@@ -7,6 +7,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
@@ -38,7 +39,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader
 from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import TablePart, part_of, table_prefix
+from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, part_of, table_prefix
 
 # A store compacts earlier transactions, and drops their logs, while later ones are written.
 _MOST_UNCOMPACTED = LOGGED_COPIES * (4 << 30)
@@ -299,6 +300,13 @@ class BackedUpTables:
                         "(bkctl show lists the gaps), so it cannot be restored. Select other "
                         "tables with --filter"
                     )
+
+    def plan_with_own_gaps(self) -> RestorePlan:
+        """Return the plan with only the gaps that can hide a table, or rows of a selected one."""
+        plan, ids = self._plan, (id for e in self._usable if e.has_rows for id in e.source_ids)
+        keys = SCHEMA_KEYS | keys_of_ids(ids)
+        holes = tuple(each for each in plan.holes if each.keys & keys)
+        return replace(plan, holes=holes, uncovered=plan.uncovered & keys)
 
     def check_collations(self, *, in_cluster: bool) -> None:
         """Raise UsageError unless the backup uses TiDB's new collations as they are `in_cluster`.

@@ -696,7 +696,7 @@ class _TableRestore:
             if not self._records[name].is_exact:
                 inexact.append(f"table {each.display_name}: rows violate a unique index")
         return TablesResult(
-            self._plan,
+            self._source.plan_with_own_gaps(),
             self._pd.cluster_id,
             tuple(tables),
             seconds=round(time.monotonic() - started_at, 3),

@@ -12,7 +12,7 @@ from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
 from tests.support.restore.tables import Made, in_use, restore
 from tests.support.take_backup import backup
-from tests.tidb.made import column, name_of, number, row_key, row_v2
+from tests.tidb.made import column, meta_key, name_of, number, row_key, row_v2
 from tests.tidb.stores import opened
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once", "one_process")]
@@ -115,3 +115,23 @@ def test_a_counter_within_the_default_shard_bits_gets_no_table_option(made, tmp_
         before, created, after = sql.statements[at - 1 : at + 2]
     assert "SHARD_ROW_ID_BITS" not in created
     assert [before, after] == [f"SET SESSION tidb_shard_row_id_bits = {n}" for n in (4, 0)]
+
+
+@pytest.mark.parametrize(
+    ("gap", "code"), [(row_key(9000, number(1)), 0), (meta_key(b"DB:9000", b"Table:1"), 8)]
+)
+def test_only_a_gap_that_can_hide_a_table_needs_attention(tmp_path, gap, code):
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        tidb.create_database("shop")
+        model = tidb.create_table("shop", "orders")
+        tidb.put(row_key(model["id"], number(1)), row_v2({2: b"x"}))
+        end_ts, end = tidb.mark(), gap + b"\xff"
+        store.set_regions([(2, b"", gap, 1), (3, end, b"", 1)])
+        store.write_region_map(tmp_path / "store.regions.json")
+    with inline():
+        backup(tmp_path / "store", tmp_path / "backups", end_ts=end_ts, allow_gaps=True)
+    made = Made(tmp_path / "backups", [model])
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        done = restore(made, cluster, sql)
+    assert (done.code, "never covered" in done.stderr) == (code, bool(code)), done.stderr
