@@ -405,6 +405,8 @@ def _find(path: Path, key_name: str, key: str, known: dict[str, Any]) -> Any:
 def _hint(name: str, known: Iterable[str]) -> str:
     if name in REMOVED_OPTIONS:
         return f" any more; {REMOVED_OPTIONS[name].format(dashes='')}"
+    if name == "no-verify":  # It is still an option of the command line, with another meaning.
+        return " any more; use skip-file-check for the backup's files, or verify = false"
     matches = get_close_matches(name, known, 1)
     return f"; did you mean {matches[0]}?" if matches else "; see bkctl --help"
 

@@ -52,3 +52,10 @@ def test_disable_ttl():
     Path("bkctl.toml").write_text("disable-ttl = true\n")
     done = bkctl("restore")
     assert (done.code, done.stderr.endswith(TTL_ADVICE)) == (2, True)
+
+
+def test_no_verify_in_the_file_names_both_checks():
+    Path("bkctl.toml").write_text("[restore]\nno-verify = true\n")
+    done = bkctl("list")
+    assert done.code == 2
+    assert done.stderr.endswith("use skip-file-check for the backup's files, or verify = false\n")
