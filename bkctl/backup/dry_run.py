@@ -17,7 +17,7 @@ from bkctl.source.gc_check import check_gc, stored_safe_point
 from bkctl.source.interface import PlannedStores
 from bkctl.source.model.context import Reading, ReadPlan
 from bkctl.source.outcome import is_refused
-from bkctl.source.steps import CheckedPlan, Sizes, require_right_mode
+from bkctl.source.planning_steps import CheckedPlan, Sizes, require_right_mode
 from bkctl.source.stores import StoreSource
 
 if TYPE_CHECKING:

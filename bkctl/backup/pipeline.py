@@ -59,6 +59,7 @@ from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import CLOCK_IS_BEHIND, is_refused, later_commit_notes
+from bkctl.source.planning_steps import CheckedPlan, may_have_schemas, require_right_mode
 from bkctl.source.recovery_point import (
     is_clock_behind,
     is_complete_at_end_ts,
@@ -66,7 +67,6 @@ from bkctl.source.recovery_point import (
     with_store_states,
 )
 from bkctl.source.results import RunResult
-from bkctl.source.steps import CheckedPlan, may_have_schemas, require_right_mode
 from bkctl.source.stores import Attempts, StoreSource, caching_logs, opened_stores
 from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import DeniedError, Storage

@@ -16,7 +16,7 @@ from bkctl.errors import CorruptionError, StorageError
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.regions.spans import keys_span
-from bkctl.source.steps import TABLE_DATA_PREFIX, Sizes
+from bkctl.source.planning_steps import TABLE_DATA_PREFIX, Sizes
 from bkctl.sst.check.validation import validated_index
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.format.manifest import LiveFile

@@ -26,7 +26,7 @@ from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key
 from bkctl.source.model.scope import Scope
-from bkctl.source.steps import assign
+from bkctl.source.planning_steps import assign
 from bkctl.source.stores import open_salvaged
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import is_in_use

@@ -40,9 +40,9 @@ from bkctl.source.outcome import (
     published_exit_code,
     refusal_outcome,
 )
+from bkctl.source.planning_steps import has_table_keys, may_have_schemas_in, outage_of_stores
 from bkctl.source.replica_comparison import after_comparison, compare_replicas
 from bkctl.source.results import LOCKED, RunResult
-from bkctl.source.steps import has_table_keys, may_have_schemas_in, outage_of_stores
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader

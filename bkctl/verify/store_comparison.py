@@ -19,8 +19,8 @@ from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.source.model.request import SourceRequest
+from bkctl.source.planning_steps import describe_repairs
 from bkctl.source.replica_comparison import compare_replicas
-from bkctl.source.steps import describe_repairs
 from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor, backup_workers
 from bkctl.storage.url import StorageSpec

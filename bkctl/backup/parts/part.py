@@ -52,21 +52,23 @@ from bkctl.source.locks import AskCluster, Timeout, end_locks
 from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.model.scope import Scope
 from bkctl.source.outcome import later_commit_notes
-from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
-from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.steps import (
+from bkctl.source.planning_steps import (
     CheckedPlan,
     Cover,
     Regions,
-    RetryGate,
     chosen_notes,
-    cluster_asker,
     has_table_keys,
     limited_to,
-    open_gate,
     plan_regions,
-    require_gc_held,
     require_right_mode,
+)
+from bkctl.source.recovery_point import running_quorums, settled_regions, with_recovery_points
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.source.retry_steps import (
+    RetryGate,
+    cluster_asker,
+    open_gate,
+    require_gc_held,
     retry_locked,
 )
 from bkctl.source.stores import Attempts, StoreSource

@@ -39,7 +39,7 @@ from bkctl.process.events import Listener, Routine
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.source.locks import Timeout, pause_for
-from bkctl.source.steps import describe_absent_stores
+from bkctl.source.planning_steps import describe_absent_stores
 from bkctl.storage.base import DeniedError
 
 _POLL_SECONDS = 1.0

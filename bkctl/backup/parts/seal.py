@@ -52,8 +52,7 @@ from bkctl.repository.catalog.summary import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.outcome import uncovered_to_errors
-from bkctl.source.prover import describe_proved
-from bkctl.source.steps import (
+from bkctl.source.planning_steps import (
     UNCHANGED,
     Cover,
     Regions,
@@ -66,6 +65,7 @@ from bkctl.source.steps import (
     plan_regions,
     since_base,
 )
+from bkctl.source.prover import describe_proved
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.table_filter import TableFilter

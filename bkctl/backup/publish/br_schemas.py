@@ -31,7 +31,7 @@ from bkctl.repository.backupmeta.table_meta import (
     TableNotes,
 )
 from bkctl.repository.read.backup_reader import BackupSnapshot
-from bkctl.source.steps import may_have_schemas
+from bkctl.source.planning_steps import may_have_schemas
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.counters import for_br_restore
 from bkctl.tidb.schema.identifiers import quoted

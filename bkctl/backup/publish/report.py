@@ -29,15 +29,15 @@ from bkctl.repository.backupmeta.names import default_backup_name
 from bkctl.repository.catalog.chain_coverage import taken_in_full
 from bkctl.source.model.context import ReadPlan
 from bkctl.source.outcome import failures_to_errors, outcome_of, refusal_outcome
-from bkctl.source.prover import proof_notes
-from bkctl.source.recovery_point import has_last_writes, with_recovery_points
-from bkctl.source.results import RunResult
-from bkctl.source.steps import (
+from bkctl.source.planning_steps import (
     absent_store_warnings,
     describe_hung_stores,
     describe_stopped_stores,
     outage_of_stores,
 )
+from bkctl.source.prover import proof_notes
+from bkctl.source.recovery_point import has_last_writes, with_recovery_points
+from bkctl.source.results import RunResult
 from bkctl.store.open_store import Source
 
 

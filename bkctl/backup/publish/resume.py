@@ -22,7 +22,7 @@ from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
 from bkctl.repository.catalog.summary import parse_claim, settings_in
 from bkctl.source.checkpoints import is_of_any_base
 from bkctl.source.model.scope import Scope
-from bkctl.source.steps import digest_of_keys
+from bkctl.source.planning_steps import digest_of_keys
 from bkctl.store.open_store import Source
 from bkctl.tidb.table_filter import TableFilter
 

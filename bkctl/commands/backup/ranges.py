@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import Plan
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.source.model.request import SourceRequest
-    from bkctl.source.steps import CheckedPlan
+    from bkctl.source.planning_steps import CheckedPlan
     from bkctl.source.stores import StoreSource
     from bkctl.source.workers import Executor
     from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -215,7 +215,7 @@ def _plan_map(
     choice: str, store_id: int | None, scope: Scope, pd: str | None, tls: security.Tls | None
 ) -> _PlanOutput:
     """Plan a backup's key ranges from the Region map alone, without opening a store."""
-    from bkctl.source.steps import Regions, plan_regions
+    from bkctl.source.planning_steps import Regions, plan_regions
 
     region_map, without_data = load_region_map(choice, None, store_id, pd, tls)
     regions, plain = Regions(region_map, tuple(without_data)), scope.has_plain_keys
@@ -233,7 +233,7 @@ def _plan_stores(
     tls: security.Tls | None,
 ) -> _PlanOutput:
     from bkctl.backup.dry_run import plan_dry_run
-    from bkctl.source.steps import may_have_schemas_in
+    from bkctl.source.planning_steps import may_have_schemas_in
 
     scope = source.request.scope.of_version(source.stores.ident.api_version)
     found, plain = source.check(scope), scope.has_plain_keys

@@ -36,9 +36,14 @@ from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
+from bkctl.source.planning_steps import (
+    Regions,
+    digest_of_keys,
+    may_have_schemas_in,
+    require_right_mode,
+)
 from bkctl.source.recovery_point import with_store_states
 from bkctl.source.results import RunResult
-from bkctl.source.steps import Regions, digest_of_keys, may_have_schemas_in, require_right_mode
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader

@@ -17,8 +17,8 @@ from bkctl.source.interface import scan_plan
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.model.scope import Scope
+from bkctl.source.planning_steps import Sizes, plan_changes
 from bkctl.source.results import RunResult
-from bkctl.source.steps import Sizes, plan_changes
 from bkctl.source.stores import StoreSource
 
 # These limit the temporary files that wait to be read.

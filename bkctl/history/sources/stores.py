@@ -45,7 +45,7 @@ from bkctl.source.model.output import TEMPORARY_SST, ScanOutput
 from bkctl.source.model.request import SourceRequest
 from bkctl.source.model.scope import Scope
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
-from bkctl.source.steps import can_repair, have_released, require_gc_held
+from bkctl.source.retry_steps import can_repair, have_released, require_gc_held
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.source.workers import Executor
 from bkctl.storage.url import StorageSpec, open_storage

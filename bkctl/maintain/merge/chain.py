@@ -35,7 +35,7 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.gate import ReadGate
-from bkctl.source.steps import UNCHANGED
+from bkctl.source.planning_steps import UNCHANGED
 from bkctl.storage.base import Storage, UnreadableFileError
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys

@@ -34,7 +34,7 @@ from bkctl.repository.catalog.summary import parse_claim
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.source.model.request import RegionMapLoader, SourceRequest
 from bkctl.source.model.scope import Scope
-from bkctl.source.steps import Assignment
+from bkctl.source.planning_steps import Assignment
 from bkctl.source.stores import StoreSource
 from bkctl.source.workers import Executor
 from bkctl.store.datadir.store_ident import API_V2, has_plain_keys

@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
     from bkctl.source.model.request import SourceRequest
+    from bkctl.source.planning_steps import CheckedPlan
     from bkctl.source.results import RunResult
-    from bkctl.source.steps import CheckedPlan
     from bkctl.source.stores import StoreSource
 
 _META_KEYS = KeyRange(SCHEMAS, SCHEMAS_END)
