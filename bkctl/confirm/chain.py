@@ -165,9 +165,16 @@ class DraftChain:
         """Read `keys` in batches, and yield the sums of each."""
         for pairs, end, _ in self.pairs(keys.span, self.layers(keys)):
             has_all = bool(pairs) and keys.has(KeyRange(pairs[0][0], end))
-            # The backup's own, faster checksum code is among the things to be confirmed.
-            joined = [key + value for key, value in pairs if has_all or key in keys]
-            yield Sums(reduce(xor, map(crc64, joined), 0), len(joined), sum(map(len, joined)))
+            yield _sums_of([key + value for key, value in pairs if has_all or key in keys])
+
+    def sums_of_changes(self, keys: KeySet) -> Iterator[Sums]:
+        """Read the draft's own puts and deletes of `keys` in batches; yield the sums of each."""
+        layer = self.new_layer(keys)
+        opened = [(layer.open(self._storage, self._cipher), KeySet((keys.span,)))]
+        with reporting_damage():
+            for batch in merge_chain(opened, keys.span.start_key, keys.span.end_key):
+                pairs = zip(batch.keys.tolist(), batch.values.tolist(), strict=True)
+                yield _sums_of([key + value for key, value in pairs if key in keys])
 
     def keys_in(
         self, backup: ExcerptLayer, file: BackupFile, places: Iterable[float]
@@ -194,3 +201,8 @@ class DraftChain:
             validate_sst(plain_reader(hashing, file, self._cipher), file.name, advance)
             if hashing.digest() != file.sha256:
                 raise CorruptionError(f"{file.name}: the file does not match its SHA-256")
+
+
+def _sums_of(joined: Sequence[bytes]) -> Sums:
+    # The backup's own, faster checksum code is among the things to be confirmed.
+    return Sums(reduce(xor, map(crc64, joined), 0), len(joined), sum(map(len, joined)))

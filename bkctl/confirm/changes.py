@@ -1,8 +1,8 @@
 """Compare all changes of an incremental backup with TiKV's own, by their totals.
 
 TiKV reports the totals of each key's newest put or delete in a time range, as a backup's files
-record them, and skips its older SST files. Nothing is downloaded. It is asked separately about each
-file's keys, and about the gaps between the files, where it must report nothing.
+record them, and skips its older SST files. No earlier backup is read. It is asked separately about
+each file's keys, and about the gaps between the files, where it must report nothing.
 
 Equal totals show that no commit which TiKV still has is wrong or missing. Unequal totals are no
 finding: GC removes deletes from each replica at another time, a backup adds deletes of its own for
@@ -43,8 +43,17 @@ class ChangeTotals(Struct):
     answered: list[KeyRange] = []
     changed: dict[KeyRange, Sums | None] = {}
 
-    def compare(self, keys: KeySet, files: Iterable[BackupFile]) -> tuple[KeySet, KeySet]:
-        """Return the answered `keys` whose totals are those of the `files`, and the other ones."""
+    def compare(
+        self,
+        keys: KeySet,
+        files: Iterable[BackupFile],
+        count: Callable[[KeySet], Sums | None] = lambda _: None,
+    ) -> tuple[KeySet, KeySet]:
+        """Return the answered `keys` whose totals are those of the `files`, and the other ones.
+
+        A file's recorded totals can include other keys, such as those of a dropped table. `count`
+        then reads the totals of some of its keys, or returns None.
+        """
         ours: dict[KeyRange, Sums] = defaultdict(Sums)
         for file in files:
             ours[file.keys] += Sums(file.crc64xor, file.total_kvs, file.total_bytes)
@@ -57,8 +66,13 @@ class ChangeTotals(Struct):
                 theirs[number] += sums
             else:
                 unequal.append(span)
-        unequal += (part for part, sums in zip(parts, theirs, strict=True) if ours[part] != sums)
         unanswered = keys - KeySet.of(self.answered)
+        for part, sums in zip(parts, theirs, strict=True):
+            may_have_others = ours[part].kvs > sums.kvs and not keys.has(part)
+            if may_have_others and not unanswered.meets(part):
+                ours[part] = count(keys.within(part)) or ours[part]
+            if ours[part] != sums:
+                unequal.append(part)
         known = keys - unanswered - KeySet.of(filter(unanswered.meets, parts))
         return known - (doubtful := KeySet.of(unequal)), known & doubtful
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from bkctl.clients.checksum import Sums
 from bkctl.clients.etcd.keys import is_importing
 from bkctl.clients.pd import PdClient
 from bkctl.confirm.chain import Draft, DraftChain, Piece
@@ -202,10 +203,27 @@ class _Run:
         if query.refusal:
             return NO_KEYS, []
         self._no_totals = query.ask_rest(continued, files)
-        equal, unequal = totals.compare(continued, files)
+        equal, unequal = totals.compare(continued, files, self._count_changes)
         compared = self._compare_checksums(unequal | (keys - continued), pieces)
         self._deadline = max(self._deadline, time.monotonic() + _LEAST_SECONDS / 2)  # The sample's.
         return equal, compared
+
+    def _count_changes(self, keys: KeySet) -> Sums | None:
+        """Read the totals of the draft's changes of `keys`, or return None if that fails.
+
+        The keys then need a checksum, which reports the failure.
+        """
+        if self._request.is_archive:
+            return None
+        total = Sums()
+        try:
+            self._check()
+            for sums in self._chain.sums_of_changes(keys):
+                self._check()
+                total += sums
+        except BkctlError:
+            return None
+        return total
 
     def _compare_checksums(self, keys: KeySet, pieces: list[Piece]) -> list[Piece]:
         """Compare the pieces that have any of `keys`, in a random order, and return them."""

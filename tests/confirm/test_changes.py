@@ -184,6 +184,25 @@ def test_healthy_nights_raise_no_alarm(tmp_path, prefix):
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_dropped_table_s_changes_need_no_checksum_of_its_neighbor(tmp_path, is_wrong):
+    with Cluster(tmp_path, stores=1, bounds=BOUNDS[:1], has_raft=True) as cluster:
+        shop = Shop(cluster, tmp_path / "repo")
+        night(shop)
+        shop.change()
+        shop.put(ROW, bytes(300))
+        shop.drop_table("test", "orders")
+        bug = plant_in_one_change(ROW, tmp_path / "bug") if is_wrong else {}
+        cluster.state.checksum_requests.clear()
+        script = f"{WITHOUT_SAMPLE}run._UNCHANGED_SHARE = run._LEAST_BYTES = 0\nmain()"
+        words = sys.executable, "-c", script, *map(str, shop.backup_words())
+        done = subprocess.run(words, env=os.environ | bug, capture_output=True, timeout=60)
+        found = json.loads(done.stdout)["confirmation"]
+        assert (done.returncode, found["changes_share"], found["repaired"]) == (0, 1, is_wrong)
+        assert has_checksum(shop, ROW) == is_wrong
+
+
+@pytest.mark.thorough
 def test_the_user_sees_the_share_and_tikv_gets_one_region_at_a_time(shop, requests):
     assert night(shop)[0]["confirmation"]["changes_share"] is None
     shop.change()
