@@ -213,7 +213,7 @@ def crypted(iv, data):
 
 def changed(data, rng):
     """Change a number in a JSON file, or bits that no CRC notices."""
-    if data.startswith(b"{"):
+    if data.startswith(b"{") and data.isascii():  # Ciphertext can start with any byte.
         at = rng.choice([each.end() - 1 for each in re.finditer(rb'": ?\d+', data)])
         return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
     at = rng.randrange(max(1, len(data) * 3 // 4 - 13))

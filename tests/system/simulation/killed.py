@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import random
 import subprocess
 import sys
-from datetime import datetime, timezone
-from pathlib import Path
 
 from tests.system.simulation.clock import MINUTE
 from tests.system.simulation.life import Life
@@ -17,7 +14,8 @@ from tests.system.simulation.site import Published, Unfinished
 MOST_CHANGES = 9
 # A backup can be resumed only once backup.lock has been renamed from its temporary name.
 _DYING = """
-import itertools, os, signal, sys
+import itertools, os, signal, sys, time
+time.time, time.time_ns = lambda: {ms} / 1000, lambda: {ms} * 1_000_000
 from bkctl.__main__ import program
 
 def count(event, args, pid=os.getpid(), seen=itertools.count(1)):
@@ -29,21 +27,6 @@ def count(event, args, pid=os.getpid(), seen=itertools.count(1)):
 sys.addaudithook(count)
 program()
 """
-
-
-def _at(ms: int) -> dict[str, str]:
-    """Return the environment that starts a process's clock at `ms`, if libfaketime is installed.
-
-    The `faketime` command is not used, because it would receive the signal instead of bkctl.
-    """
-    library = next(Path("/usr/lib").glob("*/faketime/libfaketime.so.1"), None)
-    now = datetime.fromtimestamp(ms / 1000, timezone.utc)
-    return {
-        "LD_PRELOAD": str(library or ""),
-        "FAKETIME": f"@{now:%Y-%m-%d %H:%M:%S}",
-        "DONT_FAKE_MONOTONIC": "1",
-        "TZ": "UTC",
-    }
 
 
 def killed(life: Life, dice: random.Random) -> None:
@@ -61,11 +44,10 @@ def killed(life: Life, dice: random.Random) -> None:
         *("--jobs", 1, "--progress", "none"),
     )
     folder, changes = life.repository / name, dice.randint(1, MOST_CHANGES)
-    script = _DYING.format(folder=str(folder), changes=changes)
+    script = _DYING.format(folder=str(folder), changes=changes, ms=life.clock.ms)
     subprocess.run(
         list(map(str, (sys.executable, "-c", script, *command))),
         capture_output=True,  # The pipes close only when the workers have ended too.
-        env=os.environ | _at(life.clock.ms),
         check=False,
     )
     life.clock.date_files(life.repository)
