@@ -1,5 +1,5 @@
 # Each target creates the virtual environment .venv if it does not exist.
-PYTHON ?= python3
+PYTHON ?= python$(shell cat .python-version)
 # The installer of the libraries: pip, or "uv pip", which is faster but ignores pip's configuration.
 INSTALLER ?= pip
 VENV ?= .venv
@@ -28,7 +28,7 @@ $(VENV)/.demo: pyproject.toml requirements.lock
 	touch $@
 
 lock:  ## pin the newest libraries for all supported Pythons; needs an existing .venv
-	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --python-version 3.10 --upgrade \
+	$(BIN)/uv pip compile pyproject.toml --extra dev --universal --python-version 3.13 --upgrade \
 		--no-annotate --custom-compile-command "make lock" --quiet --output-file requirements.lock
 
 gcs-emulator: $(GCS_EMULATOR)  ## build the Google Cloud Storage emulator for tests; needs Go
@@ -162,7 +162,7 @@ LEVEL ?= 6
 SINGLE_FILE_VENV := .single-file-venv
 
 $(SINGLE_FILE_VENV)/.installed: examples/rescue/tools.txt
-	$(PYTHON) -m venv $(SINGLE_FILE_VENV)
+	python3 -m venv $(SINGLE_FILE_VENV)
 	$(SINGLE_FILE_VENV)/bin/pip install --quiet --no-compile --requirement $<
 	touch $@
 
