@@ -57,7 +57,7 @@ class Tls(Struct, frozen=True):
         import ssl
 
         context = ssl.create_default_context(cafile=self.ca)
-        # Python 3.13 sets this flag. It rejects certificates that gRPC and TiDB accept, such as a
+        # Python sets this flag. It rejects certificates that gRPC and TiDB accept, such as a
         # CA from `openssl req -x509`.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         defaults = ssl.get_default_verify_paths()

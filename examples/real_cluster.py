@@ -28,8 +28,7 @@ _MARKER = "sample-copy"
 def extract(archive: Path, target: Path) -> None:
     """Extract a .tar.zst file."""
     with zstandard.open(archive) as file, tarfile.open(fileobj=file, mode="r|") as tar:
-        tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # since Python 3.11.4
-        tar.extractall(target)
+        tar.extractall(target, filter="tar")
 
 
 def unpack(folder: Path) -> None:

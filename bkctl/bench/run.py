@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -52,8 +52,6 @@ from bkctl.store.datadir.layout import is_encrypted, is_in_use, locate
 _FOLDER = "bkctl-bench-"
 # Its subdirectories: that of the current run, and the backup that the other commands read.
 _RUN, _BACKUP = "run", "backup"
-
-_Step = TypeVar("_Step")
 
 
 class Watcher(Protocol):
@@ -160,7 +158,7 @@ class _Bench:
         if not self._request.keep:
             self._owned.remove_entries(path.name)
 
-    def _rounds(self, store: str, steps: Sequence[_Step]) -> Iterator[_Step]:
+    def _rounds[Step](self, store: str, steps: Sequence[Step]) -> Iterator[Step]:
         """Yield each of the benchmark `steps` once per repetition, and report the progress."""
         runs = self._request.runs
         self._watcher.start_store(store, len(steps) * runs)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
@@ -49,10 +49,6 @@ _PAGE = 512
 class _Answer(Protocol):
     @property
     def header(self) -> pdpb_pb2.ResponseHeader: ...
-
-
-_A = TypeVar("_A", bound=_Answer)
-_T = TypeVar("_T")
 
 
 class Scattering(Enum):
@@ -403,13 +399,13 @@ class PdClient:
     def _header(self) -> pdpb_pb2.RequestHeader:
         return pdpb_pb2.RequestHeader(cluster_id=self._cluster_id, caller_id="bkctl")
 
-    def _ask(
+    def _ask[A: _Answer](
         self,
-        send: Callable[[PDStub, float], _A],
+        send: Callable[[PDStub, float], A],
         deadline: Deadline | None = None,
         *,
         return_errors: bool = False,
-    ) -> _A:
+    ) -> A:
         """Send a request to the PD leader with retries; `send` receives a PD stub and a timeout.
 
         A response that reports an error is retried too, unless `return_errors` is set.
@@ -432,9 +428,9 @@ class PdClient:
                 setattr(stub, name, partial(call, metadata=(("pd-forwarded-host", leader),)))
         return stub
 
-    def ask_leader(
-        self, send: Callable[[grpc.Channel, float], _T], deadline: Deadline | None = None
-    ) -> _T:
+    def ask_leader[T](
+        self, send: Callable[[grpc.Channel, float], T], deadline: Deadline | None = None
+    ) -> T:
         """Send a request to the PD leader, with retries, and return the response.
 
         The callback `send` performs the RPC, given a channel and a timeout. The channel can be

@@ -18,8 +18,9 @@ from bkctl.security import Tls
 from bkctl.tidb.schema.ddl import DDL_MODE
 
 if TYPE_CHECKING:
+    from typing import Self
+
     from pymysql.connections import Connection
-    from typing_extensions import Self
 
 DEFAULT_PORT = 4000
 _CLIENT_ERRORS = range(2000, 3000)

@@ -10,7 +10,7 @@ import copy
 import threading
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
@@ -41,8 +41,6 @@ _TRY_SECONDS = 20.0
 # A retry cannot change these gRPC status codes.
 FINAL_CODES = frozenset({"UNIMPLEMENTED", "INVALID_ARGUMENT", "PERMISSION_DENIED"})
 
-_Request = TypeVar("_Request", bound=Any)
-_Response = TypeVar("_Response", bound=Any)
 _MOST = 1 << 16
 # With API V2, TiKV rejects a transactional scan that ends where the next key mode starts. These
 # bounds are within their modes, and follow every key that TiKV's default `max-key-size` allows.
@@ -58,7 +56,9 @@ class Services(Struct, frozen=True):
     debug: DebugStub
 
 
-Method = Callable[[Services], "grpc.UnaryUnaryMultiCallable[_Request, _Response]"]
+type Method[Request, Response] = Callable[
+    [Services], "grpc.UnaryUnaryMultiCallable[Request, Response]"
+]
 """Selects a store's RPC, for example `lambda store: store.tikv.KvScan`."""
 
 
@@ -120,25 +120,25 @@ class StoreClient:
             self._regions.add(found)
         return found
 
-    def call(
+    def call[Request: Any, Response: Any](
         self,
         key: bytes,
-        method: Method[_Request, _Response],
-        request: _Request,
+        method: Method[Request, Response],
+        request: Request,
         seconds: float = DEADLINE_SECONDS,
-    ) -> tuple[_Response, Region]:
+    ) -> tuple[Response, Region]:
         """Send a request to the Region that contains `key`; return the response and that Region.
 
         This sets `request.context`. Raise ClusterError if there is no response in time.
         """
         return self._call(key, method, lambda region: request, seconds)
 
-    def scan(
+    def scan[Request: Any, Response: Any](
         self,
-        method: Method[_Request, _Response],
-        request: _Request,
+        method: Method[Request, Response],
+        request: Request,
         seconds: float = DEADLINE_SECONDS,
-    ) -> tuple[_Response, Region]:
+    ) -> tuple[Response, Region]:
         """Send a range request to the Region that contains its `start_key`.
 
         The response covers only that Region, so the caller continues at the Region's end key. A
@@ -150,7 +150,7 @@ class StoreClient:
         if end_key and end_key < getattr(request, lower):  # TiKV 8.1 panics in such a ScanLock.
             raise ClusterError("cannot scan a key range that ends before its start")
 
-        def clip(region: Region) -> _Request:
+        def clip(region: Region) -> Request:
             # TiKV rejects a range that extends into the next Region.
             ends = (end_key, self.user_key(region.end_key))
             setattr(request, upper, min((end for end in ends if end), default=b""))
@@ -158,13 +158,13 @@ class StoreClient:
 
         return self._call(getattr(request, lower), method, clip, seconds)
 
-    def _call(
+    def _call[Request: Any, Response: Any](
         self,
         key: bytes,
-        method: Method[_Request, _Response],
-        request_for: Callable[[Region], _Request],
+        method: Method[Request, Response],
+        request_for: Callable[[Region], Request],
         seconds: float,
-    ) -> tuple[_Response, Region]:
+    ) -> tuple[Response, Region]:
         deadline = self.pd.deadline(seconds)
         while True:
             region = self.region_of(key)
@@ -175,13 +175,13 @@ class StoreClient:
             except RegionRefusedError as e:
                 deadline.wait(e.cause, str(e), e.at_least)
 
-    def try_region(
+    def try_region[Request: Any, Response: Any](
         self,
         region: Region,
-        method: Method[_Request, _Response],
-        request: _Request,
+        method: Method[Request, Response],
+        request: Request,
         timeout: float = _TRY_SECONDS,
-    ) -> _Response:
+    ) -> Response:
         """Send a request once to a Region's leader, with a limit of `timeout` seconds.
 
         `method` selects the RPC. Raise RegionRefusedError if a retry may help; the Region cache is

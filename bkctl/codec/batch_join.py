@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from bkctl.codec.strings import ByteStrings
 
 # Comparing keys pads them to the longest one, so a step has fewer records if keys are long.
 _PADDED_BYTES = 8 << 20
-
-_Batch = TypeVar("_Batch", bound="SortedBatch")
 
 
 class SortedBatch(Protocol):
@@ -21,17 +19,17 @@ class SortedBatch(Protocol):
     def keys(self) -> ByteStrings:
         """The key of each record."""
 
-    def slice(self: _Batch, start: int, stop: int) -> _Batch:
+    def slice[Batch: SortedBatch](self: Batch, start: int, stop: int) -> Batch:
         """Return the records at positions `[start, stop)`."""
 
 
-def aligned(streams: Sequence[Iterator[_Batch]]) -> Iterator[dict[int, _Batch]]:
+def aligned[Batch: SortedBatch](streams: Sequence[Iterator[Batch]]) -> Iterator[dict[int, Batch]]:
     """Yield the records of all streams for consecutive key intervals, by the stream's index.
 
     A stream that has no key in an interval is omitted from it. A stream is advanced only after all
     its earlier records were yielded, so its error does not hide any of them.
     """
-    buffers: dict[int, _Batch] = {}
+    buffers: dict[int, Batch] = {}
     longest: dict[int, int] = {}
     empty = list(range(len(streams)))
     while True:

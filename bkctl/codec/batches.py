@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
-def bounded_batches(
-    items: Iterable[_T], size_of: Callable[[_T], int], most_bytes: int, most_items: int
-) -> Iterator[list[_T]]:
+def bounded_batches[T](
+    items: Iterable[T], size_of: Callable[[T], int], most_bytes: int, most_items: int
+) -> Iterator[list[T]]:
     """Yield lists that end with the item that reaches `most_bytes` or `most_items`."""
-    batch: list[_T] = []
+    batch: list[T] = []
     size = 0
     for item in items:
         batch.append(item)

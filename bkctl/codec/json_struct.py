@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Callable, Collection
 from functools import cache
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec import Meta, structs
@@ -18,7 +18,6 @@ from bkctl.codec.json_text import MAX_VALUES, JsonLimitError, RawList, loads, re
 from bkctl.codec.stream import ByteStream, read_bytes
 from bkctl.errors import CorruptionError
 
-_T = TypeVar("_T")
 # An error message may quote the invalid value, which can be arbitrarily long.
 _MAX_WHY = 200
 # A document of at most this size needs little memory, whatever it contains.
@@ -61,7 +60,7 @@ else:
         plain, read = bytes, bytes.fromhex
 
 
-def decode(data: bytes, wanted: type[_T], most: int = MAX_VALUES) -> _T:
+def decode[T](data: bytes, wanted: type[T], most: int = MAX_VALUES) -> T:
     """Parse the JSON document `data` into an object of the type `wanted`.
 
     Raises ValueError if the document is invalid or contains more than `most` values.
@@ -69,7 +68,7 @@ def decode(data: bytes, wanted: type[_T], most: int = MAX_VALUES) -> _T:
     return convert(loads(data, most), wanted)
 
 
-def convert(value: object, wanted: type[_T]) -> _T:
+def convert[T](value: object, wanted: type[T]) -> T:
     """Convert already parsed JSON to the type `wanted`; raise FieldError if it does not match."""
     try:
         return msgspec.convert(value, wanted, dec_hook=_read)
@@ -86,15 +85,15 @@ def encode(value: object) -> bytes:
     return json.dumps(plain, default=bytes.hex).encode()
 
 
-def read_struct(
+def read_struct[T](
     stream: ByteStream,
-    wanted: type[_T],
+    wanted: type[T],
     source: str,
     list_bytes: int,
     needed: Collection[str] = (),
     shape: Callable[[Any], object] = lambda value: value,
     unread: bytes = b"",
-) -> _T:
+) -> T:
     """Parse a JSON object from a stream into a msgspec struct, with bounded memory use.
 
       wanted      the struct type to return
@@ -144,9 +143,9 @@ def read_struct(
     return wanted(**found)
 
 
-def _read_in_one_pass(
-    data: bytes, wanted: type[_T], needed: Collection[str], shape: Callable[[Any], object]
-) -> _T | None:
+def _read_in_one_pass[T](
+    data: bytes, wanted: type[T], needed: Collection[str], shape: Callable[[Any], object]
+) -> T | None:
     """Parse a short JSON document into the msgspec struct `wanted`; return None if it is invalid.
 
     This is the fast path of `read_struct`, which describes the arguments. It is five times faster

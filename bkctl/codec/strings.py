@@ -11,7 +11,7 @@ import builtins
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import groupby, pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +23,6 @@ U32 = npt.NDArray[np.uint32]
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
-_Number = TypeVar("_Number", bound=np.generic)
 
 _FEW = 1 << 16
 _FEW_ROWS = 64
@@ -98,7 +97,7 @@ def folded(operation: np.ufunc, rows: U8) -> U8:
     return one
 
 
-def transposed(matrix: npt.NDArray[_Number]) -> npt.NDArray[_Number]:
+def transposed[Number: np.generic](matrix: npt.NDArray[Number]) -> npt.NDArray[Number]:
     """Return a transposed copy of a matrix, copying it block by block to use the CPU cache well."""
     columns = np.empty(matrix.shape[::-1], matrix.dtype)
     step = _CACHED // max(1, matrix.strides[0]) + 1

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 
 def loads(text: str) -> dict[str, Any]:
     """Parse a TOML document; raise ValueError with the error's position if it is invalid."""
-    if sys.version_info >= (3, 11):
-        import tomllib
-    else:
-        import tomli as tomllib  # type: ignore[import-not-found,unused-ignore]
+    import tomllib
 
     try:
         document: dict[str, Any] = tomllib.loads(text)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import time
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from bkctl.codec.duration import parse_duration_ms
 from bkctl.errors import UsageError
@@ -101,7 +101,7 @@ def fit_end(end_ts: int, source_end: int) -> int:
 def to_datetime(ts: int) -> datetime:
     """Return a TSO's physical time as a timezone-aware datetime in UTC."""
     naive = _EPOCH + timedelta(milliseconds=physical_ms(ts))
-    return naive.replace(tzinfo=timezone.utc)
+    return naive.replace(tzinfo=UTC)
 
 
 def format_ts(ts: int) -> str:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from typing import Generic, TypeVar
 
 from bkctl.clients.pacing import MOST_SLOTS
 
 MOST_RUNNING = MOST_SLOTS + 1
 """The number of requests that keeps one store at its pace."""
 
-_Item = TypeVar("_Item")
 
-
-class StoreQueues(Generic[_Item]):
+class StoreQueues[Item]:
     """Items that wait for their stores, each with its turn. It is not thread-safe.
 
     A store that has failed refuses at once for a while. So that it does not use up its queue
@@ -22,7 +19,7 @@ class StoreQueues(Generic[_Item]):
     """
 
     def __init__(self) -> None:
-        self._waiting: dict[int, list[tuple[int, int, _Item]]] = {}
+        self._waiting: dict[int, list[tuple[int, int, Item]]] = {}
         self._running: Counter[int] = Counter()
         self._resumes_at: dict[int, int] = {}
         self._added = self._answers = 0
@@ -36,12 +33,12 @@ class StoreQueues(Generic[_Item]):
         healthy = self._waiting.keys() - self._resumes_at.keys()
         return any(self._waiting[each] or self._running[each] for each in healthy)
 
-    def add(self, store: int, turn: int, item: _Item) -> None:
+    def add(self, store: int, turn: int, item: Item) -> None:
         """Put an item into a store's queue."""
         self._added += 1
         heapq.heappush(self._waiting.setdefault(store, []), (turn, self._added, item))
 
-    def take(self) -> tuple[int, _Item] | None:
+    def take(self) -> tuple[int, Item] | None:
         """Return the least occupied store that has room and its first item, or None."""
         ready = [
             (self._running[store], queue[0][0], store)

@@ -30,7 +30,7 @@ def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
                 database.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
                 yield database
         except sqlite3.OperationalError as e:
-            if "disk is full" in str(e):  # Python 3.10 does not provide SQLite's error codes
+            if e.sqlite_errorcode == sqlite3.SQLITE_FULL:
                 raise ran_out_of_space(folder, OSError(errno.ENOSPC, str(e))) from None
             raise TempSpaceError(
                 f"cannot write temporary files in {folder.parent}: {e}. Set --work-dir or TMPDIR "

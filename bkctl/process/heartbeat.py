@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from bkctl.process import progress
 
@@ -29,7 +29,6 @@ BEAT_SECONDS = 2.0
 
 # Cap the time counted per check, because the parent itself may have been suspended.
 _MAX_SECONDS_PER_CHECK = 5.0
-_T = TypeVar("_T")
 
 
 _current: Heartbeats | None = None
@@ -87,7 +86,7 @@ def note(text: str) -> None:
         _current.note(text)
 
 
-def result_of(future: Future[_T]) -> _T:
+def result_of[T](future: Future[T]) -> T:
     """Wait for a future without a timeout, and return its result.
 
     In a worker process, heartbeats are sent while waiting, so that the parent does not kill the

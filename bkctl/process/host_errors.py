@@ -11,7 +11,6 @@ import os
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from bkctl.errors import (
     AccessError,
@@ -31,9 +30,6 @@ from bkctl.process.shortage import (
     os_error_reason,
 )
 from bkctl.process.temp_space import ran_out_of_space, work_dir_of
-
-_Store = TypeVar("_Store")
-_T = TypeVar("_T")
 
 _AS_TIKV = "run bkctl as the user that TiKV runs as"
 _CHECK_DISK = "check the disk or the mount, and the kernel log"
@@ -134,13 +130,13 @@ def rocksdb_host_failure(text: str, source: Path, snapshot: Path) -> BkctlError 
     return None
 
 
-def from_readable_stores(read: Callable[[_Store], _T], stores: Sequence[_Store]) -> list[_T]:
+def from_readable_stores[Store, T](read: Callable[[Store], T], stores: Sequence[Store]) -> list[T]:
     """Return the result of `read` for the stores that can be read.
 
     Raise the first error, unless these are at least half of the stores. The others cannot be opened
     either, and replica selection then decides whether they are needed.
     """
-    found: list[_T] = []
+    found: list[T] = []
     errors: list[BkctlError] = []
     for store in stores:
         try:

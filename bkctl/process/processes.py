@@ -110,7 +110,7 @@ def start_shielded(
     process: BaseProcess = context.Process(target=_run, args=run_args, name=name, daemon=True)
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _SHIELDED)
     try:
-        with warnings.catch_warnings():  # Python 3.12 counts the watchdog's thread.
+        with warnings.catch_warnings():  # Python counts the watchdog's thread.
             warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning)
             process.start()
     finally:

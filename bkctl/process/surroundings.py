@@ -70,13 +70,7 @@ def inherit_working_directory() -> None:
 
 def with_safe_path(command: Sequence[str]) -> list[str]:
     """Keep a `python -c` command from importing from the working directory, such as /tmp."""
-    words = list(command)
-    if sys.version_info >= (3, 11):
-        words.insert(1, "-P")
-    else:
-        at = words.index("-c") + 1
-        words[at] = f"import sys; sys.path[:] = filter(None, sys.path); {words[at]}"
-    return words
+    return [command[0], "-P", *command[1:]]
 
 
 @cache

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait  # noqa: TID251
-from typing import Any, TypeVar
+from typing import Any
 
 from bkctl.process import heartbeat, progress
 from bkctl.process.shortage import NoThreadError
 
-_T = TypeVar("_T")
 
-
-class _Awaited(Future[_T]):
-    def result(self, timeout: float | None = None) -> _T:
+class _Awaited[T](Future[T]):
+    def result(self, timeout: float | None = None) -> T:
         while timeout is None and not self.done():
             wait([self], heartbeat.BEAT_SECONDS)
             heartbeat.alive()
@@ -29,7 +27,7 @@ class Threads(ThreadPoolExecutor):
     result sends heartbeats, and each result counts as progress.
     """
 
-    def submit(self, fn: Callable[..., _T], /, *args: Any, **kwargs: Any) -> Future[_T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         future = super().submit(fn, *args, **kwargs)
         future.__class__ = _Awaited
         return future

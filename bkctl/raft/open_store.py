@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.regions.local_state import Flashback
@@ -13,8 +13,6 @@ from bkctl.store.format.manifest import LiveFile
 from bkctl.store.format.version_state import Lineage
 from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 from bkctl.store.titan.manifest import BlobFileMeta
-
-_T = TypeVar("_T")
 
 
 class OpenStore(Protocol):
@@ -62,7 +60,7 @@ class OpenStore(Protocol):
     def lineage(self) -> Lineage:
         """The history of the store's SST files up to the snapshot."""
 
-    def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
+    def run_on_host[T](self, function: Callable[..., T], *args: object) -> T:
         """Call a picklable function with the snapshot and `args`, on the store's machine."""
 
     def live_files(self) -> tuple[LiveFile, ...]:

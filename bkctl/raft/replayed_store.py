@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 from bkctl.errors import CorruptionError, DamagedStoreError
 from bkctl.keys import NO_KEYS, KeySet
@@ -21,8 +20,6 @@ from bkctl.store.datadir.damage import ALL_DATA, region_data_keys
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot.removed_files import affected_keys, doubts, refusal
-
-_T = TypeVar("_T")
 
 
 class RaftSource(Source):
@@ -99,7 +96,7 @@ class RaftSource(Source):
                 "were restored from compacted entries that are still on disk"
             )
 
-    def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
+    def run_on_host[T](self, function: Callable[..., T], *args: object) -> T:
         return function(self, *args)
 
     def held_keys(self, *, only_applied: bool = False) -> KeySet:

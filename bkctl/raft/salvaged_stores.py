@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,8 +28,7 @@ from bkctl.store.snapshot.probe_process import StoreCrashError
 
 Check = Callable[[RaftSource], None]
 """Raises CorruptionError if an open store must not be read."""
-_T = TypeVar("_T")
-Inspection = Callable[[RaftSource, Callable[[], bool]], _T]
+type Inspection[T] = Callable[[RaftSource, Callable[[], bool]], T]
 """Examines an open store on its own machine, until the second argument returns true.
 
 The function and its result must be picklable.
@@ -77,7 +76,7 @@ class SalvagedStores(Stores):
         """For each open store, a message prefix that names its machine; "" for a local store."""
         return [""] * len(self.sources)
 
-    def inspect(self, inspection: Inspection[_T], is_cancelled: Callable[[], bool]) -> list[_T]:
+    def inspect[T](self, inspection: Inspection[T], is_cancelled: Callable[[], bool]) -> list[T]:
         """Return the result of `inspection` for each open store."""
         return [inspection(each, is_cancelled) for each in self.own]
 

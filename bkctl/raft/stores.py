@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import structs
 from msgspec.structs import replace
@@ -32,10 +32,8 @@ from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.store.open_store import SourceOptions
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
-_T = TypeVar("_T")
-_Stores = TypeVar("_Stores", bound="Stores")
 
 Elect = Callable[[CandidateStore, RaftSource], None]
 """Enters a store in a replica selection that runs elsewhere, which also applies its Raft log."""
@@ -323,7 +321,9 @@ def elect_replicas(
     return election.hold(renew, each_renewal)
 
 
-def without_old_disks(open_others: Callable[[Sequence[OldDisk]], _Stores]) -> _Stores:
+def without_old_disks[StoresT: Stores](
+    open_others: Callable[[Sequence[OldDisk]], StoresT],
+) -> StoresT:
     """Open stores with `open_others`, which receives the disks to leave out, until none is old.
 
     Each time takes new snapshots, because an old disk may have decided what the others apply.
@@ -349,7 +349,7 @@ def current_options(
     return [e for e in combined_store_options(options) if e.path not in paths] if old else options
 
 
-def _for_each_store(jobs: int, ask: Callable[[int], _T], numbers: Sequence[int]) -> list[_T]:
+def _for_each_store[T](jobs: int, ask: Callable[[int], T], numbers: Sequence[int]) -> list[T]:
     """Call `ask` for each store, `jobs` at a time; the work is done by the stores' subprocesses."""
     if jobs == 1 or len(numbers) <= 1:
         return list(map(ask, numbers))

@@ -16,7 +16,6 @@ import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import TypeVar
 
 from bkctl.errors import RegionMapError
 
@@ -34,8 +33,6 @@ _BATCH_CHARS = 1 << 16
 _OPEN_TEXT = "Unterminated string"
 _SPACES = " \t\n\r"
 _SPACE = re.compile(f"[{_SPACES}]*")
-
-_Element = TypeVar("_Element")
 
 
 class JsonStream:
@@ -123,12 +120,12 @@ class JsonStream:
             if not self._has_next("}"):
                 return
 
-    def elements(
+    def elements[Element](
         self,
         some: re.Pattern[str],
-        read_some: Callable[[str], list[_Element] | None],
-        read_one: Callable[[object, int], _Element],
-    ) -> list[_Element]:
+        read_some: Callable[[str], list[Element] | None],
+        read_one: Callable[[object, int], Element],
+    ) -> list[Element]:
         """Parse the JSON list that comes next, and return its elements converted by the callbacks.
 
         For speed, several elements are converted at once where possible:
@@ -139,7 +136,7 @@ class JsonStream:
           None, the elements are converted one at a time.
         - `read_one(element, index)`: converts a single parsed element.
         """
-        found: list[_Element] = []
+        found: list[Element] = []
         self._take("[", "Expecting value")
         if self.peek() == "]":
             self._at += 1

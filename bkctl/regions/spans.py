@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -16,7 +16,6 @@ from bkctl.regions.plan import BackupRange, to_data_bounds
 if TYPE_CHECKING:
     from bkctl.keys import KeyRange
 
-_Range = TypeVar("_Range", bound=BackupRange)
 
 Span = tuple[bytes, bytes]
 """A range of data keys, [start, end)."""
@@ -61,7 +60,9 @@ def covers(ranges: Sequence[BackupRange], span: Span) -> bool:
     return at >= end
 
 
-def subtract_spans(ranges: Iterable[_Range], spans: Iterable[Span]) -> Iterator[_Range]:
+def subtract_spans[Range: BackupRange](
+    ranges: Iterable[Range], spans: Iterable[Span]
+) -> Iterator[Range]:
     """Yield what remains of the key `ranges` after the keys in `spans` are removed.
 
     `ranges` must be in key order, and `spans` must not overlap each other.
@@ -95,7 +96,7 @@ def _incomplete_ranges(
             yield planned
 
 
-def _piece(brange: _Range, start: bytes, end: bytes) -> _Range:
+def _piece[Range: BackupRange](brange: Range, start: bytes, end: bytes) -> Range:
     if start != brange.data_start_key:
         brange = replace(brange, start_key=start[1:])
     if end != brange.data_end_key:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import Enum
+from enum import StrEnum
 
 from bkctl.errors import BkctlError
 
 
-class Overrule(str, Enum):
+class Overrule(StrEnum):
     """A kind of refusal, by its name in `--overrule`."""
 
     FINDINGS = "findings"

@@ -34,7 +34,7 @@ from bkctl.store.build.create_process import NamedFile, StoreBuilder
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.codec.cipher import Cipher
 

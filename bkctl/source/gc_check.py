@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -49,12 +49,11 @@ __all__ = [
     "stored_safe_point",
 ]
 
-_Request = TypeVar("_Request", bound=SourceRequest)
 _GC_LIFE_TIME = compose(600_000)
 """TiDB's default and shortest GC life time, as a TSO difference."""
 
 
-class GcCheck(Struct, Generic[_Request], frozen=True):
+class GcCheck[Request: SourceRequest](Struct, frozen=True):
     """The result of comparing a time range with the GC safe point.
 
     - `request`: has all keys as uncertain if GC has passed the end, and the user accepts that.
@@ -62,14 +61,14 @@ class GcCheck(Struct, Generic[_Request], frozen=True):
     - `is_known`: whether anything shows how far GC has come.
     """
 
-    request: _Request
+    request: Request
     safe_point: int | None
     is_known: bool
 
 
-def check_gc(
-    request: _Request, scope: Scope, stores: Stores, base: BaseBackup = NO_BASE
-) -> GcCheck[_Request]:
+def check_gc[Request: SourceRequest](
+    request: Request, scope: Scope, stores: Stores, base: BaseBackup = NO_BASE
+) -> GcCheck[Request]:
     """Check that GC has kept the versions of `scope`, and hold back GC if requested.
 
     The GC safe point that TiDB saved in `stores` is used if no other is known.

@@ -21,7 +21,7 @@ from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.process.events import Routine
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.clients.pd import PdClient
     from bkctl.source.locks import OnlineCluster

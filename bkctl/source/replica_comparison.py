@@ -15,7 +15,7 @@ import contextlib
 import time
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
     from bkctl.source.model.request import SourceRequest
 
-_Request = TypeVar("_Request", bound="SourceRequest")
 _NOWHERE = StorageSpec("noop")
 # The number of rounds in which a running store's replica may catch up.
 _ATTEMPTS = 3
@@ -66,7 +65,7 @@ def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaChec
     return rounds.result()
 
 
-def after_comparison(request: _Request) -> _Request:
+def after_comparison[Request: SourceRequest](request: Request) -> Request:
     """Return the request with its end timestamp moved to now, unless that timestamp is fixed.
 
     Call this after comparing replicas, which can take so long that GC passes the original

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -48,9 +48,6 @@ if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
     from bkctl.tidb.schema.meta_reader import SchemaReader
-
-_T = TypeVar("_T")
-_Request = TypeVar("_Request", bound="SourceRequest")
 
 
 class StoreSource:
@@ -107,7 +104,7 @@ class StoreSource:
             check_cluster_time(self._opened, scope.end_ts, self.start_time)
         return scope
 
-    def with_consistent_end(self, request: _Request) -> _Request:
+    def with_consistent_end[Request: SourceRequest](self, request: Request) -> Request:
         """Return `request` with the scope that `consistent` makes of its own."""
         return replace(request, scope=self.consistent(request.scope, may_move=request.ends_now))
 
@@ -197,7 +194,9 @@ def log_cache(work_dir: Path | None, *, is_local: bool) -> Iterator[LogCache]:
 
 
 @contextlib.contextmanager
-def caching_logs(request: _Request, context: RunContext) -> Iterator[_Request]:
+def caching_logs[Request: SourceRequest](
+    request: Request, context: RunContext
+) -> Iterator[Request]:
     """Yield `request` with a log cache if it has several stores, which damage makes it reopen."""
     if not request.others or request.source.cache is not None:
         yield request
@@ -236,8 +235,8 @@ class Attempts:
         """Note that this attempt has saved ranges, which the next one will not read again."""
         self._has_progressed = True
 
-    def open_stores(
-        self, request: _Request, for_comparison: Callable[[_Request], _Request] = lambda same: same
+    def open_stores[Request: SourceRequest](
+        self, request: Request, for_comparison: Callable[[Request], Request] = lambda same: same
     ) -> contextlib.closing[StoreSource]:
         """Snapshot the stores for a `with` block, after comparing their replicas if requested.
 
@@ -279,9 +278,9 @@ class Attempts:
 
 
 @contextlib.contextmanager
-def opened_stores(
-    request: SourceRequest, context: RunContext, prepare: Callable[[StoreSource], _T]
-) -> Iterator[_T]:
+def opened_stores[T](
+    request: SourceRequest, context: RunContext, prepare: Callable[[StoreSource], T]
+) -> Iterator[T]:
     """Open the stores, call `prepare` with them, and yield its result; close them on exit.
 
     `prepare` can be repeated, as `Attempts` describes. The caller's block is not.

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -32,7 +32,7 @@ from bkctl.process.threads import Threads
 from bkctl.storage.on_host import this_host
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.codec.cipher import Cipher
 
@@ -45,9 +45,6 @@ REQUEST_BYTES = 4 << 20
 _HICCUP_SECONDS = 0.01
 _CALLS_AT_A_TIME = 8
 _CALLS_WAITING = 64
-
-_A = TypeVar("_A")
-_B = TypeVar("_B")
 
 
 class AlreadyExistsError(StorageError):
@@ -262,17 +259,17 @@ def open_whole(
     return reader
 
 
-def map_concurrently(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
+def map_concurrently[A, B](call: Callable[[A], B], arguments: Iterable[A]) -> list[B]:
     """Call `call` on each argument, eight at a time in threads, and return the results in order.
 
     Raises the exception of the first call that fails, and cancels the calls that have not started.
     """
-    results: list[_B] = []
+    results: list[B] = []
     # Limit the queue, because there may be a hundred thousand calls.
-    pending: deque[Future[_B]] = deque()
+    pending: deque[Future[B]] = deque()
     failures: list[Exception] = []
 
-    def unless_failed(argument: _A) -> _B:  # An earlier call can still be waiting for its retry.
+    def unless_failed(argument: A) -> B:  # An earlier call can still be waiting for its retry.
         if failures:
             raise failures[0]
         try:
@@ -298,14 +295,14 @@ def map_concurrently(call: Callable[[_A], _B], arguments: Iterable[_A]) -> list[
     return results
 
 
-def read_many(read: Callable[[_A], _B], arguments: Iterable[_A]) -> list[_B]:
+def read_many[A, B](read: Callable[[A], B], arguments: Iterable[A]) -> list[B]:
     """Call the function `read` on each argument, and return the results.
 
     The calls run one after another at first. They switch to threads once they spend more time
     waiting than computing. Threads are not used from the start because they make reads of cached
     files twice as slow.
     """
-    results: list[_B] = []
+    results: list[B] = []
     remaining = iter(arguments)
     started_at, cpu_at_start = time.monotonic(), time.thread_time()
     for argument in remaining:

@@ -10,7 +10,7 @@ from bkctl.process.rate_limit import RateLimit as RateLimit
 from bkctl.process.rate_limit import TokenBucket as TokenBucket
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 
 class ThrottledBody:

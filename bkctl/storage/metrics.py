@@ -6,14 +6,11 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from bkctl.errors import StorageError
 from bkctl.process.events import OperationCounts
 from bkctl.storage.base import NotFoundError, ObjectInfo, Storage
 from bkctl.storage.wrapping import WrappedStorage
-
-T = TypeVar("T")
 
 
 class Metrics:
@@ -65,7 +62,9 @@ class MetricsStorage(WrappedStorage):
         self._metrics, self._clock = metrics, clock
         self._reports_downloads = inner.report_downloads(metrics.count_download)
 
-    def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
+    def call[T](
+        self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1
+    ) -> T:
         """Run the storage call `attempt`, and record its duration and outcome under `operation`.
 
         If it returns bytes, their length is counted as bytes received.

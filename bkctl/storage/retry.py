@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -31,8 +30,6 @@ from bkctl.storage.base import (
     map_concurrently,
 )
 from bkctl.storage.wrapping import WrappedStorage
-
-T = TypeVar("T")
 
 
 class RetryPolicy(Struct, frozen=True):
@@ -93,7 +90,9 @@ class RetryStorage(WrappedStorage):
         self.has_answered, self.is_down = True, False
         progress.made()
 
-    def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
+    def call[T](
+        self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1
+    ) -> T:
         """Run the storage operation `attempt`, and retry it after each TransientError.
 
         Raises StorageError when the retry policy's deadline leaves no time for another attempt.

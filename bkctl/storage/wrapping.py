@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import TypeVar
 
 from bkctl.storage.base import ObjectInfo, RandomReader, Storage
-
-T = TypeVar("T")
 
 
 class WrappedStorage(Storage):
@@ -21,7 +18,9 @@ class WrappedStorage(Storage):
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._inner!r})"
 
-    def call(self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1) -> T:
+    def call[T](
+        self, operation: str, attempt: Callable[[], T], *, sent: int = 0, calls: int = 1
+    ) -> T:
         """Run one operation on the wrapped storage, and return its result.
 
         Subclasses override this method to add retries or statistics.

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 
-class Level(str, Enum):
+class Level(StrEnum):
     """How thoroughly a backup is verified; each level includes the checks of those before it."""
 
     SIZE = "size"

@@ -62,7 +62,7 @@ from bkctl.verify.result import PartRead, Verification
 from bkctl.verify.store_comparison import StoreComparison
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.codec.cipher import Cipher
 

@@ -5,15 +5,11 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+import tomllib
 
 import rattler
 
 from examples.rescue import pins
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 HEADING = "# Written by `make single-file-lock`."
 USED = {

@@ -1,6 +1,6 @@
 import contextlib
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import pytest
 from hypothesis import given
@@ -28,7 +28,7 @@ def test_out_of_range_tso_parts_are_refused(physical_ms: int, logical: int) -> N
 
 def test_a_tso_is_shown_as_utc_time() -> None:
     ts = compose(1_633_919_546_277)
-    assert to_datetime(ts) == datetime(2021, 10, 11, 2, 32, 26, 277_000, tzinfo=timezone.utc)
+    assert to_datetime(ts) == datetime(2021, 10, 11, 2, 32, 26, 277_000, tzinfo=UTC)
     assert format_ts(ts) == "2021-10-11T02:32:26.277Z"
     assert format_ts(ts + 5) == "2021-10-11T02:32:26.277Z, logical 5"
 

@@ -24,8 +24,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
-
-from typing_extensions import Self
+from typing import Self
 
 from examples.make_shop import make_shop
 from examples.tikv_store import TikvStore

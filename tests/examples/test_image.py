@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -77,8 +78,7 @@ def test_the_kubernetes_job_finds_its_script_in_it() -> None:
 
 @pytest.fixture(scope="module")
 def project() -> dict[str, Any]:
-    toml = pytest.importorskip("tomllib", reason="Python 3.10 has no tomllib")
-    found: dict[str, Any] = toml.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    found: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     return found
 
 

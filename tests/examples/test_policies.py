@@ -2,7 +2,7 @@
 
 import os
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import pairwise
 
 import pytest
@@ -90,7 +90,7 @@ def test_two_weeks_of_backups_survive_the_job_credentials(kind, site):
             if day % 7 == 0:
                 silently("verify", "--storage", job, "--level", "deep", "--jobs", 1)
                 silently("status", "--storage", job)
-        before = datetime.now(timezone.utc)
+        before = datetime.now(UTC)
         changed = destroy(job)
         prune = "prune", "--storage", admin, "--keep-within"
         if kind == "minio":

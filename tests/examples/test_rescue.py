@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -18,11 +18,6 @@ from examples.rescue import pins
 from tests.conftest import SampleStore
 from tests.examples.packaged import there_and_back
 from tests.support.oracles import ROOT
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 
 @pytest.mark.parametrize("machine", pins.MACHINES)

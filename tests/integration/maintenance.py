@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import grpc
 
@@ -41,7 +41,7 @@ def advance_safe_point(cluster: Cluster, *, obeys_holds: bool = False) -> int:
         if obeys_holds:
             with PdClient(cluster.pd) as pd:
                 ts = pd.hold_gc("gc_worker", ts, (1 << 63) - 1)
-        moment = datetime.fromtimestamp((ts >> 18) / 1000, timezone.utc)
+        moment = datetime.fromtimestamp((ts >> 18) / 1000, UTC)
         text = moment.strftime("%Y%m%d-%H:%M:%S.%f")[:-3] + " +0000"
         sql.run(
             "UPDATE mysql.tidb SET variable_value = %s WHERE variable_name = 'tikv_gc_safe_point'",

@@ -16,7 +16,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 
 from bkctl.codec.proto.backup_pb2 import BackupMeta
@@ -25,13 +25,13 @@ from tests.support.console import Outcome, bkctl
 from tests.support.inline_execution import inline
 
 
-class When(str, Enum):
+class When(StrEnum):
     AT_BACKUP = "at a later backup"
     BETWEEN = "between backups"
     AFTER = "after the newest backup"
 
 
-class Result(str, Enum):
+class Result(StrEnum):
     RIGHT = "right"
     REFUSED = "refused"
     WRONG = "wrong"

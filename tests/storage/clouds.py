@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
+from typing import Self
 
 import boto3
 import pytest
 from azure.core.credentials import AzureNamedKeyCredential
 from azure.storage.blob import ContainerClient
 from botocore.config import Config
-from typing_extensions import Self
 
 from tests.storage.servers import free_port, gcs_server, running, s3_server
 

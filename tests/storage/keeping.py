@@ -12,7 +12,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, unquote, urlsplit
@@ -50,14 +50,14 @@ class GcsKeeper(FaultProxy):
             until = self._kept_until(f"/storage/v1/b/bucket/o/{quote(name[1].decode(), '')}")
         else:
             until = ""
-        if until > f"{datetime.now(timezone.utc):%Y-%m-%dT%H:%M:%S}":
+        if until > f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S}":
             what = "is subject to bucket's retention policy or object retention"
             message = f"Object {what} and cannot be deleted or overwritten until {until}"
             body = json.dumps({"error": {"code": 403, "message": message}}).encode()
             return Answer(403, {"Content-Type": "application/json"}, body)
         answer = super().forward(request)
         if "retentionPolicy" in self.bucket and place.startswith("/upload/"):
-            later = datetime.now(timezone.utc) + timedelta(days=7)
+            later = datetime.now(UTC) + timedelta(days=7)
             told = {"retentionExpirationTime": f"{later:%Y-%m-%dT%H:%M:%SZ}"}
             return _with(answer, told)
         return answer
@@ -114,7 +114,7 @@ class AzureKeeper(FaultProxy):
 
     def _is_kept(self, place: str) -> bool:
         until = self.kept.get(place)
-        return until is not None and parsedate_to_datetime(until) > datetime.now(timezone.utc)
+        return until is not None and parsedate_to_datetime(until) > datetime.now(UTC)
 
     def _told(self, place: str, listing: bytes) -> bytes:
         def add(found: re.Match[str]) -> str:

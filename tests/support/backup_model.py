@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 MAX_TS = (1 << 64) - 1
 SHORT_VALUE_MAX = 255
 
 _POLYNOMIAL = 0xC96C5795D7870F42
-P = ParamSpec("P")
 
 
 def _crc64_table() -> tuple[int, ...]:
@@ -103,7 +102,7 @@ class Operation:
         return f"store.{self.method}({', '.join(shown)})"
 
 
-def _recorded(
+def _recorded[**P](
     method: Callable[Concatenate[History, P], None],
 ) -> Callable[Concatenate[History, P], None]:
     def call(self: History, /, *args: P.args, **kwargs: P.kwargs) -> None:

@@ -6,11 +6,8 @@
 from __future__ import annotations
 
 import os
-from typing import TypeVar
 
 IS_SOAK = bool(os.environ.get("BKCTL_SOAK"))
-
-_T = TypeVar("_T")
 
 
 def rounds(usual: int, soak: int) -> int:
@@ -18,6 +15,6 @@ def rounds(usual: int, soak: int) -> int:
     return soak if IS_SOAK else usual
 
 
-def some(*usual: _T, soak: tuple[_T, ...]) -> list[_T]:
+def some[T](*usual: T, soak: tuple[T, ...]) -> list[T]:
     """Return a test's usual parameters, followed in `make soak` by those in `soak`."""
     return [*usual, *soak] if IS_SOAK else list(usual)

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import DEADLINE_SECONDS, Method, StoreClient
 from bkctl.process import progress
 
-_Item = TypeVar("_Item")
 
-
-def answers_by_region(
+def answers_by_region[Item](
     stores: StoreClient,
-    items: Sequence[_Item],
-    key_of: Callable[[_Item], bytes],
+    items: Sequence[Item],
+    key_of: Callable[[Item], bytes],
     method: Method[Any, Any],
-    make: Callable[[Sequence[_Item]], Any],
+    make: Callable[[Sequence[Item]], Any],
     *,
     most: int,
-) -> Iterator[tuple[Sequence[_Item], Any]]:
+) -> Iterator[tuple[Sequence[Item], Any]]:
     """Group `items` by Region, send each batch to TiKV, and yield the batch with its response.
 
     - `items`: the keys or writes to send, in key order.

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urljoin, urlsplit
 
 import msgspec
@@ -49,8 +49,6 @@ _ELECTION = re.compile(
     rb"redirect|not? leader|leader (is nil|changed)|not started|not bootstrapped", re.IGNORECASE
 )
 
-_Answer = TypeVar("_Answer")
-
 
 class PdRouteMissingError(UsageError):
     """Every PD server that responded returned HTTP 404, so this version of PD lacks the route."""
@@ -75,10 +73,10 @@ class _StatusError(ValueError):
         )
 
 
-def as_struct(wanted: type[_Answer]) -> Callable[[object], _Answer]:
+def as_struct[Answer](wanted: type[Answer]) -> Callable[[object], Answer]:
     """Return a `read` function for `ask_pd` that converts the response into a struct."""
 
-    def read(document: object) -> _Answer:
+    def read(document: object) -> Answer:
         try:
             return msgspec.convert(document, wanted)
         except msgspec.ValidationError as e:
@@ -87,13 +85,13 @@ def as_struct(wanted: type[_Answer]) -> Callable[[object], _Answer]:
     return read
 
 
-def ask_pd(
+def ask_pd[Answer](
     urls: str,
     path: str,
-    read: Callable[[object], _Answer],
+    read: Callable[[object], Answer],
     tls: Tls | None = None,
     content: bytes | None = None,
-) -> _Answer:
+) -> Answer:
     """Request `path` from PD, and return the result of calling `read` on the JSON response.
 
     `urls` is a comma-separated list of PD addresses, which are tried in order. `read` raises
@@ -114,14 +112,14 @@ def send_to_pd(urls: str, method: str, path: str, content: bytes, tls: Tls | Non
     _ask_in_turn(urls, method, path, lambda answer: None, tls, content)
 
 
-def _ask_in_turn(
+def _ask_in_turn[Answer](
     urls: str,
     method: str,
     path: str,
-    read: Callable[[bytes], _Answer],
+    read: Callable[[bytes], Answer],
     tls: Tls | None,
     content: bytes | None,
-) -> _Answer:
+) -> Answer:
     endpoints = [url.strip().rstrip("/") for url in urls.split(",") if url.strip()]
     if not endpoints:
         raise UsageError(

@@ -6,7 +6,7 @@ corrupt record look like a valid one without that field.
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -14,11 +14,10 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from bkctl.errors import CorruptionError
 
-_Message = TypeVar("_Message", bound=Message)
 _SMALL = 64 << 10
 
 
-def parse(kind: type[_Message], data: bytes) -> _Message:
+def parse[MessageT: Message](kind: type[MessageT], data: bytes) -> MessageT:
     """Parse `data` as a protobuf message of the type `kind`.
 
     Unknown fields, such as those of a newer TiKV, are skipped. Raises CorruptionError if the bytes

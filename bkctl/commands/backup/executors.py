@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Struct
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.source.workers import Executor
 
-    RemoteStoreSet: TypeAlias = "DaskChoice | RemoteCluster"
+    type RemoteStoreSet = "DaskChoice | RemoteCluster"
     """Stores on other machines, which are listed either by --cluster or by --topology."""
 
 _DASK = re.compile(r"dask(?P<tls>\+tls)?://(?P<place>[^/?#@\s]+:\d{1,5})/?")

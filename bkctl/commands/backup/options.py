@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 
 from msgspec.structs import asdict, replace
 
@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from bkctl.commands.backup.executors import RemoteStoreSet
     from bkctl.source.model.request import SourceRequest
     from bkctl.store.open_store import SourceOptions
-
-_Request = TypeVar("_Request", bound="SourceRequest")
 
 
 class Parts(OptionGroup, frozen=True):
@@ -378,7 +376,9 @@ class BackupOptions(OptionGroup, frozen=True):
             ends_now=window.end_ts is None and cluster is None,
         )
 
-    def with_final_end(self, request: _Request, dask: RemoteStoreSet | None) -> _Request:
+    def with_final_end[Request: SourceRequest](
+        self, request: Request, dask: RemoteStoreSet | None
+    ) -> Request:
         """Return `request` with its final end timestamp.
 
         With --pd, this takes a TSO from PD, and makes sure that no new transaction can commit at or
@@ -389,7 +389,7 @@ class BackupOptions(OptionGroup, frozen=True):
             check_clock(store.path for store in (request.source, *request.others))
         return request
 
-    def _settle(self, request: _Request) -> _Request:
+    def _settle[Request: SourceRequest](self, request: Request) -> Request:
         """Return `request` with a TSO from PD at or before which no new transaction can commit.
 
         That TSO is also the default end timestamp. It is not needed without --pd, or for RawKV.

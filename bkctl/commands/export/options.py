@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -51,7 +51,7 @@ _STORE_ONLY_OPTIONS = frozenset(
 """The options that apply only to exports from backups, and only to exports from stores."""
 
 
-class ExportFormat(str, Enum):
+class ExportFormat(StrEnum):
     """The file format of exported rows."""
 
     PARQUET = "parquet"
@@ -59,7 +59,7 @@ class ExportFormat(str, Enum):
     SQL = "sql"
 
 
-class Codec(str, Enum):
+class Codec(StrEnum):
     """The compression algorithm of exported files."""
 
     NONE = "none"
@@ -68,7 +68,7 @@ class Codec(str, Enum):
     SNAPPY = "snappy"
 
 
-class KeysAs(str, Enum):
+class KeysAs(StrEnum):
     """The output format of keys that belong to no table."""
 
     HEX = "hex"

@@ -6,9 +6,9 @@ configuration file. An option whose default depends on the command or the machin
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 from typer.main import get_current_context  # type: ignore[attr-defined]
@@ -28,10 +28,8 @@ from bkctl.errors import UsageError
 from bkctl.process.events import Routine
 from bkctl.ui.terminal import log, quiet
 
-_T = TypeVar("_T")
 
-
-class ProgressMode(str, Enum):
+class ProgressMode(StrEnum):
     """How progress is shown on stderr."""
 
     AUTO = "auto"
@@ -182,7 +180,7 @@ _EXAMPLES = {
 }
 
 
-def required(name: str, value: _T | None) -> _T:
+def required[T](name: str, value: T | None) -> T:
     """Return the value of the required option `name`, or raise UsageError if it is not set."""
     if value is None:
         example = f" ({_EXAMPLES[name]})" if name in _EXAMPLES else ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from enum import Enum
+from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -57,7 +57,7 @@ source does not have the time range; 3 the stores do not have some of the keys;
 """
 
 
-class ChangeFormat(str, Enum):
+class ChangeFormat(StrEnum):
     """The formats in which rows can be written."""
 
     JSONL = "jsonl"

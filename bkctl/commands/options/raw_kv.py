@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 from typing import Annotated
 
 from bkctl.commands.framework.declare import option
@@ -10,7 +10,7 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError
 
 
-class ApiVersionName(str, Enum):
+class ApiVersionName(StrEnum):
     """TiKV's API versions, as its configuration and br name them."""
 
     V1 = "v1"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Sequence
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from bkctl.store.open_store import SourceOptions
 
 
-class Recovery(str, Enum):
+class Recovery(StrEnum):
     """How to handle a store whose MANIFEST or WAL is corrupt."""
 
     STRICT = "strict"

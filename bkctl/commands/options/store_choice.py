@@ -7,7 +7,7 @@ configuration file. Options that are set in the same place still conflict.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, TypeVar
+from typing import Any
 
 import typer
 from msgspec import structs
@@ -17,7 +17,6 @@ from bkctl.commands.framework.option_groups import OptionGroup
 _RANKS = {"DEFAULT_MAP": 1, "ENVIRONMENT": 2, "COMMANDLINE": 3}
 _OTHER_SOURCES = ("db", "more", "against", "part", "executor", "cluster")
 _LOCAL_DETAILS = ("wal_dir", "raft_dir", "store_id")
-_Group = TypeVar("_Group", bound=OptionGroup)
 
 
 def overridden_options(ctx: typer.Context) -> frozenset[str]:
@@ -37,7 +36,7 @@ def overridden_options(ctx: typer.Context) -> frozenset[str]:
     return frozenset(name for name in (*_OTHER_SOURCES, *_LOCAL_DETAILS) if rank(name) < topology)
 
 
-def with_defaults(group: _Group, names: Collection[str]) -> _Group:
+def with_defaults[Group: OptionGroup](group: Group, names: Collection[str]) -> Group:
     """Return `group` with the options `names` reset to their defaults, also in nested groups."""
     changes: dict[str, Any] = {}
     for name, default in zip(group.__struct_fields__, group.__struct_defaults__, strict=True):

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import re
-from enum import Enum
+from enum import StrEnum
 
 from bkctl.codec.memcomparable import decode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.ui.terminal import log
 
 
-class KeyFormat(str, Enum):
+class KeyFormat(StrEnum):
     """How keys are written on the command line."""
 
     HEX = "hex"

@@ -5,7 +5,7 @@ The script runs `bkctl __complete` on each Tab; see `bkctl.commands.query.comple
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 from typing import Annotated
 
 import typer
@@ -63,7 +63,7 @@ complete -c bkctl -k -f -a '(__bkctl_complete)'
 """
 
 
-class Shell(str, Enum):
+class Shell(StrEnum):
     """The shells for which bkctl has a completion script."""
 
     BASH = "bash"

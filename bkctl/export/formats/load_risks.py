@@ -7,12 +7,12 @@ have such a value.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import Enum
+from enum import StrEnum
 
 import msgspec
 
 
-class Risk(str, Enum):
+class Risk(StrEnum):
     """A kind of value that some loads change."""
 
     TYPED_JSON = "typed_json"

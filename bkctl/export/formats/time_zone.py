@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from bisect import bisect_right
 from collections.abc import Callable
-from datetime import datetime, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import cache, lru_cache, partial
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -17,7 +17,7 @@ from bkctl.errors import UsageError
 from bkctl.tidb.values.decode_column import Moments
 
 _OFFSET = re.compile(r"([+-])(\d{1,2}):(\d{2})", re.ASCII)
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _DAY = 86400
 _PERIOD = 6 * 1440
 """No time zone changes its offset twice within this many minutes."""

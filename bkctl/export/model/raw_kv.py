@@ -6,7 +6,7 @@ TiKV is also used without TiDB, and then holds only key-value pairs. They are pr
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 import numpy as np
 
@@ -30,7 +30,7 @@ _EXPIRY_SIZE = 8
 _EPOCH = np.datetime64(0, "us")
 
 
-class ExportKeyFormat(str, Enum):
+class ExportKeyFormat(StrEnum):
     """How an export writes the keys of data outside TiDB's tables.
 
     `raw` writes the bytes unchanged. `hex` and `escaped` write them as text.

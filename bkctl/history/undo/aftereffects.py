@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from bkctl.export.formats.value_literals import NULL, for_utc
 from bkctl.history.schemas import PhysicalTable
@@ -42,7 +42,7 @@ class Expiry:
         self._info, model = table.definitions[-1].info, table.definitions[-1].model
         self._ttl, self._live = model.ttl, live
         self._expressions = Expressions(model)
-        self._now = datetime.now(timezone.utc).replace(tzinfo=None)
+        self._now = datetime.now(UTC).replace(tzinfo=None)
 
     def describe(self, after: Literals | None, wanted: Literals) -> str:
         """Return a warning if the TTL job may delete a row once it is reverted, or else "".

@@ -7,7 +7,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import chain, groupby, islice
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -41,7 +40,6 @@ _REVERTED = ("delete", "update", "insert", "overwritten")
 _STEPS = (
     "SELECT number, step FROM steps WHERE number BETWEEN ? AND ? ORDER BY number, action, rowid"
 )
-_Remark = TypeVar("_Remark")
 
 
 class Action(IntEnum):
@@ -341,7 +339,7 @@ class UndoPlan:
         """Yield the assumptions under which the reverted rows are right."""
         return self._remarks(Assumption)
 
-    def _remarks(self, kind: type[_Remark]) -> Iterator[_Remark]:
+    def _remarks[Remark](self, kind: type[Remark]) -> Iterator[Remark]:
         query = "SELECT remark FROM remarks WHERE kind = ? ORDER BY rowid"
         for (stored,) in self.database.execute(query, (kind.__name__,)):
             yield msgspec.msgpack.decode(stored, type=kind)

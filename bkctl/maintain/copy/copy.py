@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from enum import Enum
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -34,7 +34,7 @@ from bkctl.verify.files.file import Finding
 _FOLDER = "bkctl-copy-"
 
 
-class CopyState(str, Enum):
+class CopyState(StrEnum):
     """The outcome of copying one backup; a dry run reports `planned`."""
 
     COPIED = "copied"

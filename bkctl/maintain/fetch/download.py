@@ -18,7 +18,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -140,7 +140,7 @@ def plan_parts(
     return parts
 
 
-class FetchMethod(str, Enum):
+class FetchMethod(StrEnum):
     """How a backup file was obtained, for example by download or by hard link."""
 
     LINKED = "linked"

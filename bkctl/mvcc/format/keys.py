@@ -11,7 +11,6 @@ Inverted timestamps make newer versions sort first.
 from __future__ import annotations
 
 import contextlib
-from typing import TypeVar
 
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import BkctlError, CorruptionError
@@ -20,8 +19,6 @@ DATA_PREFIX = b"z"
 DATA_END = b"{"
 TS_SIZE = 8
 MAX_TS = (1 << 64) - 1
-
-_Error = TypeVar("_Error", bound=BkctlError)
 
 
 def encode_ts(ts: int) -> bytes:
@@ -58,7 +55,7 @@ def decode_data_key(data_key: bytes) -> bytes:
     return decode(data_key[1:])
 
 
-def attach_raw_key(error: _Error, data_key: bytes) -> _Error:
+def attach_raw_key[Error: BkctlError](error: Error, data_key: bytes) -> Error:
     """Record in an error which user key it affects, and return the same error.
 
     The user key is decoded from the versioned key `data_key` and stored in `error.raw_key`. If it

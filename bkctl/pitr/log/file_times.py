@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from msgspec import Struct
 
@@ -64,7 +64,7 @@ def times_of(name: str) -> TimestampRange:
         times = TimestampRange(int(match[1], 16), int(match[2], 16))
     elif match := _DATA.search(name):
         try:
-            hour = datetime.strptime(match[1], "%Y%m%d/%H").replace(tzinfo=timezone.utc)
+            hour = datetime.strptime(match[1], "%Y%m%d/%H").replace(tzinfo=UTC)
         except ValueError:
             return ALL_TIMES
         times = TimestampRange(

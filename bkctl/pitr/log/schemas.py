@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -25,7 +24,6 @@ from bkctl.tidb.schema.ddl_jobs import DdlJob, decode_jobs
 from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo, to_json
 from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, hash_range
 
-_T = TypeVar("_T")
 # ADD PARTITION, TRUNCATE PARTITION and REORGANIZE PARTITION.
 _CREATE_PARTITIONS = frozenset({19, 23, 64})
 
@@ -143,7 +141,7 @@ def overlaid(base: Records, changes: Mapping[bytes, bytes | None]) -> Records:
     return records
 
 
-def first_of_each(*sources: Iterable[tuple[bytes, _T]]) -> Iterator[tuple[bytes, _T]]:
+def first_of_each[T](*sources: Iterable[tuple[bytes, T]]) -> Iterator[tuple[bytes, T]]:
     """Merge sorted key-value pairs. If several sources have a key, the first one's pair is kept."""
     merged = heapq.merge(*sources, key=itemgetter(0))
     return (next(same) for _, same in groupby(merged, itemgetter(0)))

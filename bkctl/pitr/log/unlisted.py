@@ -19,7 +19,7 @@ import hashlib
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import lru_cache
 from itertools import groupby
 
@@ -93,7 +93,7 @@ def data_file(path: str, size: int) -> DataFile | None:
 @lru_cache(maxsize=64)
 def _start_of(hour: str) -> int | None:
     try:
-        start = datetime.strptime(hour, "%Y%m%d/%H").replace(tzinfo=timezone.utc)
+        start = datetime.strptime(hour, "%Y%m%d/%H").replace(tzinfo=UTC)
     except ValueError:
         return None
     return compose(int(start.timestamp()) * 1000) if 1970 <= start.year < 4000 else None

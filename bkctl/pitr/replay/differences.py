@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from enum import Enum
+from enum import StrEnum
 
 import numpy as np
 from msgspec import Struct
@@ -31,7 +31,7 @@ from bkctl.tidb.tablecodec import META, META_KEYS, part_of, split_hash_key
 MAX_EXAMPLES = 5
 
 
-class ReplayFault(str, Enum):
+class ReplayFault(StrEnum):
     """The ways in which a point-in-time restore can restore a key incorrectly."""
 
     MISSING = "missing"

@@ -18,7 +18,6 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -62,7 +61,6 @@ from bkctl.tidb.tablecodec import (
     table_prefix,
 )
 
-_T = TypeVar("_T")
 _NEXT_ID = string_key(b"NextGlobalID")
 # Some system tables have fixed IDs from here on.
 _RESERVED_ID = MAX_TABLE_ID - 1001
@@ -594,7 +592,7 @@ class GapFinder:
         for keys in gap.keys.ranges:
             salvage.add(keys, f"the log is damaged, or else {gap.reason}")
 
-    def _looking_ahead(self, work: Callable[[], _T]) -> _T:
+    def _looking_ahead[T](self, work: Callable[[], T]) -> T:
         """Return the result of `work`, which may read the log beyond the time to restore to.
 
         If that part of the log is unreadable, add a warning, and run `work` again without it.

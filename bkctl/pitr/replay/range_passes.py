@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
@@ -44,7 +44,6 @@ from bkctl.storage.url import StorageSpec
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_Job = TypeVar("_Job", bound=Job)
 
 RANGE_BYTES = 24 << 20
 """The memory for a range's records at which it is cut, well below that of a sorted run."""
@@ -160,7 +159,7 @@ class RangePasses(Struct, frozen=True):
                 base = self.base.of(own.span)
                 yield RangeJob(settings, number, own, counted.within(span), base, parts, size)
 
-    def results(self, jobs: Iterator[_Job]) -> Generator[tuple[_Job, object]]:
+    def results[JobT: Job](self, jobs: Iterator[JobT]) -> Generator[tuple[JobT, object]]:
         """Run `jobs`, and yield each with its result, in any order."""
         first = list(islice(jobs, max(2, self.jobs)))
         if len(first) < 2:  # Starting a worker would take longer.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Set
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from google.protobuf.message import DecodeError
 from msgspec import Struct
@@ -74,7 +74,7 @@ def _runs(events: TableEvents) -> dict[bytes, _Run]:
         # Only this column shows a start before the base backup.
         with suppress(ValueError):
             started = datetime.fromisoformat((row.get("task_start_time") or b"").decode())
-            seconds = int(started.replace(tzinfo=timezone.utc).timestamp())
+            seconds = int(started.replace(tzinfo=UTC).timestamp())
             first = min(ts, compose(max(0, seconds) * 1000))
         found.setdefault(row.get("id") or b"", _Run(loader, rules, first, ts)).last = ts
     return found

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct, field
@@ -25,7 +24,6 @@ from bkctl.tidb.schema.table_info_header import (
 )
 from bkctl.tidb.tablecodec import RECORD_SIZE, SCHEMAS, SCHEMAS_END, TablePart, split_hash_key
 
-_T = TypeVar("_T")
 _COUNTERS = (ROW_ID, INCREMENT_ID, RANDOM_ID)
 _MOST_KEPT = 16
 _BATCH = 4096
@@ -272,7 +270,7 @@ class TableEvents:
         return decode_json(stored, TableShape, self._log.log.where)
 
 
-def decode_json(data: bytes, kind: type[_T], where: str) -> _T:
+def decode_json[T](data: bytes, kind: type[T], where: str) -> T:
     """Decode some fields of a table definition or DDL job, or raise CorruptionError."""
     try:
         return msgspec.json.decode(data, type=kind)

@@ -11,7 +11,6 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import ParamSpec, TypeVar
 
 from bkctl.process import progress
 
@@ -22,11 +21,9 @@ IO_ERRNOS = DISK_ERRNOS | {errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.
 
 _ABSENT_ERRNOS = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG})
 _TRIES = 3
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 
-def retried(read: Callable[_P, _T], *args: _P.args, **options: _P.kwargs) -> _T:
+def retried[**P, T](read: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
     """Return the result of `read`, which is called up to three times if it gives I/O errors."""
     for _ in range(_TRIES - 1):
         try:

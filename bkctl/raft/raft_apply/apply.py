@@ -82,7 +82,7 @@ class ApplyProgress(Struct):
 ApplyLimit = Callable[[Replica, LogPosition], int]
 """Returns the index to apply up to; called again after each command that changes the Region."""
 
-_Steps = Generator[Any, None, None]
+_Steps = Generator[Any]
 """A generator that processes one Region, and yields work on other Regions that must run first."""
 
 

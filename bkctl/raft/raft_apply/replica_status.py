@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import Enum
+from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from bkctl.raft.raft_apply.apply import ApplyProgress
 
 
-class Completeness(str, Enum):
+class Completeness(StrEnum):
     """Whether a replica has every write that its Region has acknowledged.
 
     - COMPLETE: yes, because it is the Region's only voter and its entire Raft log is applied.

@@ -9,7 +9,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,40 +36,38 @@ _STEP_SECONDS = 0.5
 _QUEUED_PER_WORKER = 8
 _TAIL = 4096
 
-_T = TypeVar("_T")
 
-
-class JobQueue(Generic[_T]):
+class JobQueue[T]:
     """A first-in, first-out queue of jobs, each of which can prefer the hosts of certain stores.
 
     Stores are identified by their addresses.
     """
 
     def __init__(self) -> None:
-        self._jobs: OrderedDict[int, tuple[_T, Collection[str]]] = OrderedDict()
+        self._jobs: OrderedDict[int, tuple[T, Collection[str]]] = OrderedDict()
         self._near: defaultdict[str, OrderedDict[int, None]] = defaultdict(OrderedDict)
         self._count = 0
 
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def add(self, job: _T, near: Collection[str] = ()) -> None:
+    def add(self, job: T, near: Collection[str] = ()) -> None:
         """Queue a job that runs best on the host of one of the stores `near`."""
         self._count += 1
         self._jobs[self._count] = job, frozenset(near)
         for address in near:
             self._near[address][self._count] = None
 
-    def take_near(self, address: str) -> _T | None:
+    def take_near(self, address: str) -> T | None:
         """Remove and return the oldest job that prefers this store, or return None."""
         own = self._near.get(address)
         return self._take(next(iter(own))) if own else None
 
-    def take_oldest(self) -> _T | None:
+    def take_oldest(self) -> T | None:
         """Remove and return the oldest job, or return None."""
         return self._take(next(iter(self._jobs))) if self._jobs else None
 
-    def _take(self, number: int) -> _T:
+    def _take(self, number: int) -> T:
         job, near = self._jobs.pop(number)
         for address in near:
             del self._near[address][number]

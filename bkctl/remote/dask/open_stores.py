@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from concurrent import futures
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import Struct, field
 
@@ -40,7 +39,6 @@ from bkctl.store.open_store import SourceOptions
 
 _PAUSE_SECONDS = 0.5
 _JOINING_SECONDS = 10.0
-_T = TypeVar("_T")
 
 
 class StoreFailedError(Exception):
@@ -199,7 +197,7 @@ class RemoteOpener:
 
         with Threads(len(stores)) as threads:
 
-            def each(ask: Callable[[int], _T], numbers: Sequence[int], /) -> list[_T]:
+            def each[T](ask: Callable[[int], T], numbers: Sequence[int], /) -> list[T]:
                 return list(threads.map(lambda n: self._ask(stores[n], partial(ask, n)), numbers))
 
             sources = each(start, numbers := range(len(stores)))
@@ -254,7 +252,7 @@ class RemoteOpener:
         if (source := self._started.pop(store_id, None)) is not None:
             close_agents(self._scheduler, [source.agent])
 
-    def _ask(self, store: ClusterStore, ask: Callable[[], _T]) -> _T:
+    def _ask[T](self, store: ClusterStore, ask: Callable[[], T]) -> T:
         try:
             return ask()
         except (SourceError, AccessError, CorruptionError, StorageError, WorkerDiedError) as e:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from msgspec.structs import replace
 
@@ -31,8 +31,6 @@ from bkctl.store.open_store import Source, SourceOptions
 from bkctl.store.snapshot.space_guard import Needs, ReleaseCause
 
 _CLOSING_SECONDS = 30.0
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 
 Pairs = list[tuple[bytes, bytes]]
 
@@ -68,9 +66,9 @@ class RemoteAgent:
         )
         self.place = str(self._lease.key)
 
-    def ask(
-        self, method: Callable[Concatenate[WorkerStore, _P], _T], *args: _P.args, **_: _P.kwargs
-    ) -> _T:
+    def ask[**P, T](
+        self, method: Callable[Concatenate[WorkerStore, P], T], *args: P.args, **_: P.kwargs
+    ) -> T:
         """Call a method of the store that is open on the other machine, and return its result.
 
         An error of the remote call is raised here. Raise WorkerLostError if the Dask worker is
@@ -92,7 +90,7 @@ class RemoteAgent:
         if isinstance(answer, Refused):
             error = answer.as_error(self.prefix)
             raise ReaderLostError(str(error)) if isinstance(error, WorkerDiedError) else error
-        found: _T = answer
+        found: T = answer
         return found
 
     def run(self, job: RangeJob | StoreJob, topic: str, token: int) -> Any:
@@ -246,8 +244,8 @@ class RemoteSource:
                 self.apply(decided)
         self.finish()
 
-    def run_on_host(self, function: Callable[..., _T], *args: object) -> _T:
-        result: _T = self.agent.ask(WorkerStore.run_on_host, function, *args)
+    def run_on_host[T](self, function: Callable[..., T], *args: object) -> T:
+        result: T = self.agent.ask(WorkerStore.run_on_host, function, *args)
         return result
 
     def live_files(self) -> tuple[LiveFile, ...]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from bkctl.errors import AccessError, CorruptionError, SourceError
 from bkctl.process.threads import Threads
@@ -16,8 +15,6 @@ from bkctl.remote.dask.open_stores import Readers, RemoteOpener, RemoteStores, S
 from bkctl.remote.dask.remote import RemoteSource
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.store.open_store import SourceOptions
-
-_T = TypeVar("_T")
 
 
 class RemoteSalvagedStores(SalvagedStores):
@@ -40,9 +37,9 @@ class RemoteSalvagedStores(SalvagedStores):
     def prefixes(self) -> list[str]:
         return [each.agent.prefix for each in self._proxies]
 
-    def inspect(self, inspection: Inspection[_T], is_cancelled: Callable[[], bool]) -> list[_T]:
-        def ask(source: RemoteSource) -> _T:
-            found: _T = source.agent.ask(WorkerStore.inspect, inspection)
+    def inspect[T](self, inspection: Inspection[T], is_cancelled: Callable[[], bool]) -> list[T]:
+        def ask(source: RemoteSource) -> T:
+            found: T = source.agent.ask(WorkerStore.inspect, inspection)
             return found
 
         with Threads(len(self.sources)) as threads:

@@ -16,7 +16,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 from msgspec import Struct
@@ -47,7 +47,6 @@ _WITHOUT_DIAGNOSTICS = {
     "distributed.admin.system-monitor.interval": "10s",
     "distributed.admin.system-monitor.gil.enabled": False,
 }
-_T = TypeVar("_T")
 
 
 class DaskWorker(Struct, frozen=True):
@@ -254,9 +253,9 @@ class Scheduler:
         return answer
 
 
-def run_in_daemon_thread(call: Callable[[], _T]) -> futures.Future[_T]:
+def run_in_daemon_thread[T](call: Callable[[], T]) -> futures.Future[T]:
     """Run `call` in a daemon thread, which does not delay exit; return a future of its result."""
-    future: futures.Future[_T] = futures.Future()
+    future: futures.Future[T] = futures.Future()
 
     def run() -> None:
         try:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 from msgspec import Struct, structs
@@ -37,8 +37,6 @@ from bkctl.store.titan.manifest import BlobFileMeta
 
 if TYPE_CHECKING:
     from bkctl.raft.raft_log.excerpt import Excerpt, LogEnd
-
-_Settings = TypeVar("_Settings", bound=Struct)
 
 
 class RemoteStoreFacts(Struct, frozen=True):
@@ -288,7 +286,7 @@ class WorkerStore:
             self._tasks = job.task, self._local_task(job.task, job.ranges[0][1].store_index)
         return structs.replace(job, task=self._tasks[1])
 
-    def _with_copies(self, settings: _Settings) -> _Settings:
+    def _with_copies[Settings: Struct](self, settings: Settings) -> Settings:
         """Return `settings` with the paths of this machine's copies of the coordinator's files."""
         copies: dict[str, Any] = {
             name: self._received[value]

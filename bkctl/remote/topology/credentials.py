@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from cryptography import x509
@@ -18,7 +18,7 @@ _VALIDITY = timedelta(days=365)
 
 def create_credentials() -> Credentials:
     """Return a new private key and a self-signed certificate for it."""
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(timezone.utc)
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "bkctl")])
     certificate = (
         x509.CertificateBuilder()

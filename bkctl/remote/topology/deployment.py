@@ -101,7 +101,7 @@ class _Session:
             yield
         except BkctlError as e:
             self.failure = e
-        except asyncio.TimeoutError:
+        except TimeoutError:
             self.failure = HostDownError(f"SSH does not answer within {REPLY_SECONDS:.0f} s")
         except (OSError, asyncssh.Error, asyncssh.ChannelListenError) as e:
             self.failure = HostDownError(f"the SSH session failed: {e}")

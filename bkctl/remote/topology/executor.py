@@ -6,7 +6,6 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 from uuid import uuid4
 
 from msgspec import Struct, field
@@ -41,7 +40,6 @@ _VARIABLES_BY_SCHEME = {
 }
 _GRACE_SECONDS = 3.0
 _MAX_DEFAULT_JOBS = 8
-_T = TypeVar("_T")
 
 
 class RemoteCluster(Struct, frozen=True):
@@ -137,12 +135,12 @@ class TopologyExecutor(DaskExecutor):
         )
         return contextlib.closing(self._pool)
 
-    def on_each_store(
+    def on_each_store[T](
         self,
-        function: Callable[[SourceOptions, Callable[[], bool]], _T],
+        function: Callable[[SourceOptions, Callable[[], bool]], T],
         options: SourceOptions,
         is_cancelled: Callable[[], bool],
-    ) -> dict[Path, _T]:
+    ) -> dict[Path, T]:
         """Call a picklable function with each store's options on its host, all at once.
 
         Return the results by store location (HOST:DIRECTORY). The stores of a lost host have no

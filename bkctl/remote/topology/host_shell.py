@@ -67,7 +67,7 @@ class HostShell:
                 stdin.write(piece)
                 await asyncio.wait_for(stdin.drain(), seconds)
             return await self._reply(seconds)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise HostDownError(f"it accepts no data for {seconds:.0f} s") from None
         finally:
             self._is_sending_data = False
@@ -88,7 +88,7 @@ class HostShell:
     async def _reply(self, seconds: float) -> str:
         try:
             return await asyncio.wait_for(self._read_reply(), seconds)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise HostDownError(f"bkctl does not start within {seconds:.0f} s") from None
 
     async def _read_reply(self) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shlex
 from pathlib import Path
@@ -82,7 +81,7 @@ class SshClient(Struct, frozen=True):
             ) from None
         except (asyncssh.KeyExchangeFailed, ValueError) as e:  # ValueError: from ~/.ssh/config
             raise UsageError(f"host {host}: cannot set up the SSH connection: {e}") from None
-        except (TimeoutError, asyncio.TimeoutError):
+        except TimeoutError:
             raise HostDownError(f"SSH does not answer within {_CONNECT_SECONDS} s") from None
         except OSError as e:
             reason = os.strerror(e.errno) if e.errno and e.errno > 0 else os_error_reason(e)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, to_builtins
@@ -21,7 +21,7 @@ def format_time(unix_seconds: float) -> str:
     """Format Unix seconds as RFC 3339 in UTC; return "" for 0, which means unknown."""
     if not unix_seconds:
         return ""
-    time = datetime.fromtimestamp(unix_seconds, timezone.utc)
+    time = datetime.fromtimestamp(unix_seconds, UTC)
     return f"{time:%Y-%m-%dT%H:%M:%S}.{time.microsecond // 1000:03d}Z"
 
 
@@ -48,7 +48,7 @@ def _time(text: object) -> float:
         raise ValueError("a time in the backup's report.json has no time zone")
     try:
         # Some times near the limits of the calendar cannot be represented in UTC.
-        return datetime.fromtimestamp(time.timestamp(), timezone.utc).timestamp()
+        return datetime.fromtimestamp(time.timestamp(), UTC).timestamp()
     except (OverflowError, OSError):
         raise ValueError("the backup's report.json has a date that is out of range") from None
 

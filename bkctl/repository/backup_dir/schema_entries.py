@@ -9,7 +9,7 @@ backupmeta    schemas         Schema messages
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
@@ -27,8 +27,6 @@ _MAX_DEPTH = 8
 # The fields of BackupMeta, and of MetaFile, that lead to schemas and to DDL jobs.
 _META_SCHEMAS, _META_DDLS, _META_SCHEMA_INDEX, _META_DDL_INDEX = 7, 10, 14, 16
 _NODE_OBJECTS, _NODE_SCHEMAS, _NODE_DDLS = 1, 3, 5
-
-_T = TypeVar("_T")
 
 
 def schema_entries(backup_dir: BackupDir) -> Iterator[SchemaEntry]:
@@ -56,17 +54,17 @@ def ddl_jobs(backup_dir: BackupDir) -> Iterator[DdlJob]:
         yield from jobs
 
 
-class _EntryReader(Generic[_T]):
+class _EntryReader[T]:
     """Reads the table schemas or the DDL jobs of a backup from backupmeta and its index files."""
 
     def __init__(
-        self, backup_dir: BackupDir, decode: Callable[[ByteStream, int, str], _T], node_field: int
+        self, backup_dir: BackupDir, decode: Callable[[ByteStream, int, str], T], node_field: int
     ) -> None:
         self._backup_dir, self._decode, self._node_field = backup_dir, decode, node_field
         self._source = f"{backup_dir.where}: {META_NAME}"
         self._seen: set[str] = set()
 
-    def read(self, inline_field: int, index_field: int) -> Iterator[_T]:
+    def read(self, inline_field: int, index_field: int) -> Iterator[T]:
         with self._backup_dir.open_meta() as stored:
             nodes: list[tuple[int, int]] = []
             stream = stored.stream()
@@ -78,14 +76,14 @@ class _EntryReader(Generic[_T]):
             for start, end in nodes:
                 yield from self._read_node(stored.part(start, end), end, self._source, 0)
 
-    def _read_node(self, stream: ByteStream, end: int, where: str, depth: int) -> Iterator[_T]:
+    def _read_node(self, stream: ByteStream, end: int, where: str, depth: int) -> Iterator[T]:
         for field in iter_fields(stream, end, where):
             if field.is_bytes and field.number == self._node_field:
                 yield self._decode(stream, field.start + field.size, where)
             elif field.is_bytes and field.number == _NODE_OBJECTS:
                 yield from self._read_file(take_entry(backup_pb2.File, stream, field, where), depth)
 
-    def _read_file(self, entry: backup_pb2.File, depth: int) -> Iterator[_T]:
+    def _read_file(self, entry: backup_pb2.File, depth: int) -> Iterator[T]:
         metadata_file = f"{self._source}: index object {entry.name}"
         # An index that names a file twice may contain a cycle.
         if entry.name in self._seen or len(self._seen) == _MAX_OBJECTS or depth == _MAX_DEPTH:

@@ -8,7 +8,7 @@ that is new, and therefore complete without a base backup, from one that the bas
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.meta_reader import TableInfo
 
 _SHOWN_NAMES = 4
-_H = TypeVar("_H", bound=Hashable)
 # Most tables are the same in all backups of a repository, so a catalog holds each one once.
 _interned: dict[Hashable, Hashable] = {}
 
@@ -226,5 +225,5 @@ def _read_ddl_effects(backup_dir: BackupDir, start_ts: int) -> DdlEffects:
     return DdlEffects(*map(frozenset, (created, exchanged, rows, indexes)))
 
 
-def _intern(value: _H) -> _H:
-    return cast(_H, _interned.setdefault(value, value))
+def _intern[H: Hashable](value: H) -> H:
+    return cast(H, _interned.setdefault(value, value))

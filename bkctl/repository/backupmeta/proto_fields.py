@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -12,8 +11,6 @@ from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError
 
 _MAX_ENTRY_BYTES = 1 << 20
-
-_Message = TypeVar("_Message", bound=Message)
 
 
 def iter_fields(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field]:
@@ -32,7 +29,9 @@ def iter_fields(stream: ByteStream, end: int, where: str) -> Iterator[wire.Field
         yield field
 
 
-def take_entry(kind: type[_Message], stream: ByteStream, field: wire.Field, where: str) -> _Message:
+def take_entry[MessageT: Message](
+    kind: type[MessageT], stream: ByteStream, field: wire.Field, where: str
+) -> MessageT:
     """Read a nested protobuf message from `field` and parse it as type `kind`.
 
     Raise CorruptionError if the message is invalid or larger than 1 MiB.
@@ -45,7 +44,7 @@ def take_entry(kind: type[_Message], stream: ByteStream, field: wire.Field, wher
     return parsed(kind, stream.take(field.size), where)
 
 
-def parsed(kind: type[_Message], data: bytes, where: str) -> _Message:
+def parsed[MessageT: Message](kind: type[MessageT], data: bytes, where: str) -> MessageT:
     """Parse `data` as a message of type `kind`; raise CorruptionError if it is invalid."""
     message = kind()
     try:

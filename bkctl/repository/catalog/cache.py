@@ -23,7 +23,7 @@ import zlib
 from collections.abc import Collection
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -37,7 +37,6 @@ from bkctl.storage.base import NotFoundError, ObjectInfo, Storage
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
-_T = TypeVar("_T")
 
 _BACKUPS, _LISTS = f"{CACHE_FOLDER}/backups", f"{CACHE_FOLDER}/lists"
 # A change of what any entry means needs a new value, so that each release ignores the other's.
@@ -83,7 +82,7 @@ def encode_entry(value: object, key: bytes, cipher: Cipher | None) -> bytes:
     return cipher.seal(data, _FORMAT + key) if cipher else _checksum(data, key) + data
 
 
-def decode_entry(entry: bytes, key: bytes, cipher: Cipher | None, wanted: type[_T]) -> _T | None:
+def decode_entry[T](entry: bytes, key: bytes, cipher: Cipher | None, wanted: type[T]) -> T | None:
     """Parse the result of `encode_entry`; return None if it is corrupt or has another key."""
     data = cipher.unseal(entry, _FORMAT + key) if cipher else entry[_CHECKSUM_SIZE:]
     if data is None or not (cipher or entry[:_CHECKSUM_SIZE] == _checksum(data, key)):
@@ -95,7 +94,7 @@ def decode_entry(entry: bytes, key: bytes, cipher: Cipher | None, wanted: type[_
         return None
 
 
-def read_entry(storage: Storage, name: str, fingerprint: bytes, wanted: type[_T]) -> _T | None:
+def read_entry[T](storage: Storage, name: str, fingerprint: bytes, wanted: type[T]) -> T | None:
     """Return the value of the cache entry `name`, or None on a miss."""
     if fingerprint:
         with suppress(StorageError):

@@ -23,8 +23,8 @@ import json
 import re
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from enum import Enum
-from typing import Annotated, TypeVar
+from enum import StrEnum
+from typing import Annotated
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
@@ -52,11 +52,10 @@ _MAX_BYTES = 4 << 20
 _MAX_OF_A_KIND = 32
 _MAX_MESSAGE = 500
 _ALL_KEYS = KeyRange(b"", b"")
-_T = TypeVar("_T")
 _UnixTime = Annotated[float, Meta(ge=0, le=1 << 36)]
 
 
-class FindingKind(str, Enum):
+class FindingKind(StrEnum):
     """The kind of problem that a verification found. `FILES` and `ACCESS` prevent a restore."""
 
     FILES = "files"
@@ -211,9 +210,9 @@ class CheckRecords:
         own = f"{subject}."
         return [name.removeprefix(own) for name in self._names() if name.startswith(own)]
 
-    def read(
-        self, subject: str, kind: str, shape: type[_T], *, is_sealed: bool = False
-    ) -> _T | None:
+    def read[T](
+        self, subject: str, kind: str, shape: type[T], *, is_sealed: bool = False
+    ) -> T | None:
         """Return the record of one `kind` about `subject`, or None if it is absent or invalid."""
         name, cipher = f"{subject}.{kind}", self._storage.meta_cipher
         try:

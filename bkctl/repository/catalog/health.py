@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from enum import Enum
+from enum import StrEnum
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -40,7 +40,7 @@ _OPENING_SECONDS = 3600
 _LEVELS = ("size", "sha256", "deep", "rows")
 
 
-class Condition(str, Enum):
+class Condition(StrEnum):
     """The overall health of a backup chain or a log backup."""
 
     OK = "ok"

@@ -20,7 +20,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from enum import Enum
+from enum import StrEnum
 from functools import lru_cache
 from itertools import islice
 from typing import Any
@@ -79,7 +79,7 @@ _TABLE_PREFIX = re.compile("74[0-9A-F]{16}")
 _BEFORE_0_11 = re.compile(r"0\.(\d|10)\.")
 
 
-class BackupState(str, Enum):
+class BackupState(StrEnum):
     """The state of a backup directory; only a complete backup can be used."""
 
     COMPLETE = "complete"

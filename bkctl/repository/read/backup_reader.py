@@ -11,7 +11,7 @@ import contextlib
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
 from msgspec import Struct
@@ -44,7 +44,6 @@ _BATCH_BYTES, _CHAIN_BYTES = 1 << 20, 8 << 20
 _SAMPLED_FILES = 8
 
 _Pairs = Iterator[tuple[bytes, bytes]]
-_Item = TypeVar("_Item")
 
 
 class VersionReader(Protocol):
@@ -384,7 +383,7 @@ def version_in_chain(
     return None
 
 
-def evenly(items: Sequence[_Item], count: int) -> list[_Item]:
+def evenly[Item](items: Sequence[Item], count: int) -> list[Item]:
     """Return up to `count` evenly spaced items, with the first and the last one."""
     count = min(count, len(items))
     return [items[each * (len(items) - 1) // max(1, count - 1)] for each in range(count)]

@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Iterator
-from enum import Enum
+from enum import StrEnum
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, NoReturn
 
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.named_keys import NamedKeys
 
 
-class KeyState(str, Enum):
+class KeyState(StrEnum):
     """The outcome of looking up a key in a backup chain: found, deleted, expired and so on."""
 
     FOUND = "found"

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from enum import Enum
+from enum import StrEnum
 from functools import partial
 
 from msgspec import Struct
@@ -45,7 +45,7 @@ from bkctl.repository.retention.policy import RetentionDecision, RetentionPolicy
 from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo, Storage, read_many
 
 
-class DirectoryKind(str, Enum):
+class DirectoryKind(StrEnum):
     """The kind of a directory in a repository, which determines how `bkctl prune` treats it."""
 
     BACKUP = "backup"

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec import Struct, field
@@ -50,8 +50,6 @@ _MOST_LISTED = 5
 _LOCAL_SECONDS, _CLOUD_SECONDS = 0.05, 5.0
 # After a save, this many times its duration passes before the next one.
 _PATIENCE = 20
-
-_State = TypeVar("_State")
 
 
 class Numbers(Struct, array_like=True):
@@ -94,7 +92,7 @@ class _CheckpointFile(Struct, frozen=True, omit_defaults=True):
     sealed: bytes = b""
 
 
-class Checkpoint(Generic[_State]):
+class Checkpoint[State]:
     """The stored progress of one restore. Threads may share it.
 
     `state` is what an earlier run has recorded, or what was passed to `begin`. It is None if there
@@ -121,11 +119,11 @@ class Checkpoint(Generic[_State]):
         self._next_save = 0.0
         self._is_changed = False
         self.is_kept = not storage.discards
-        self.state: _State | None = None
+        self.state: State | None = None
         self.lease = 0
         self.permit = LockPermit()
 
-    def read(self, kind: type[_State]) -> bool:
+    def read(self, kind: type[State]) -> bool:
         """Load `state`, of type `kind`, if it is stored; return False if it cannot be parsed."""
         content = b""
         with self._storing(), suppress(NotFoundError):
@@ -152,7 +150,7 @@ class Checkpoint(Generic[_State]):
                 raise
             self._on_failure(e)
 
-    def begin(self, state: _State) -> None:
+    def begin(self, state: State) -> None:
         """Store `state` in place of any earlier one, before the cluster is changed."""
         self.state = state
         self.save()
@@ -263,17 +261,17 @@ def _unpack(content: bytes) -> _CheckpointFile:
 
 
 @contextmanager
-def open_checkpoint(
+def open_checkpoint[State](
     place: StorageSpec | None,
     digest: str,
     subject: CheckpointSubject,
-    kind: type[_State],
+    kind: type[State],
     warn: Callable[[str], None] | None,
     *,
     resumes: bool,
     is_optional: bool = False,
     cipher: Cipher | None = None,
-) -> Iterator[Checkpoint[_State]]:
+) -> Iterator[Checkpoint[State]]:
     """Lock and read the checkpoint of the restore that `digest` identifies.
 
     `place` is None for the default directory. Without `warn`, as in a dry run, the checkpoint is
@@ -306,7 +304,7 @@ def open_checkpoint(
             warn(f"{problem}. This restore continues, but cannot be resumed")
             storage = NoopStorage()
             lock = stack.enter_context(repository_lock(storage, "restore"))
-        checkpoint = Checkpoint[_State](
+        checkpoint = Checkpoint[State](
             storage, name, subject, lock, warn_once if is_optional else None, cipher
         )
         if lock is not None and checkpoint.is_kept:

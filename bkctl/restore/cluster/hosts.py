@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from bkctl.clients.tikv import StoreClient
 from bkctl.process.events import Routine
@@ -33,9 +33,6 @@ from bkctl.source.workers import StoreJob
 
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool
-
-_A = TypeVar("_A")
-_R = TypeVar("_R")
 
 
 class HostWork:
@@ -62,9 +59,9 @@ class HostWork:
             pd.members, pd.cluster_id, self._tls, self._layout, share, self._request.deadline
         )
 
-    def run(
-        self, work: Callable[[HostContext, _A], _R], jobs: Iterable[tuple[bytes, _A]]
-    ) -> Generator[tuple[_A, _R], None, None]:
+    def run[R, A](
+        self, work: Callable[[HostContext, A], R], jobs: Iterable[tuple[bytes, A]]
+    ) -> Generator[tuple[A, R]]:
         """Run jobs as `Workers.run` describes, each on a host with a replica if possible.
 
         If the iteration is completed, no job can write afterwards, even on a host that was lost.
@@ -75,13 +72,13 @@ class HostWork:
         if self._pool.lost_jobs > lost_before:
             self._fence.expire("the lost host's workers")
 
-    def _run(
-        self, work: Callable[[HostContext, _A], _R], jobs: Iterator[tuple[bytes, _A]], lease: int
-    ) -> Iterator[tuple[_A, _R]]:
+    def _run[R, A](
+        self, work: Callable[[HostContext, A], R], jobs: Iterator[tuple[bytes, A]], lease: int
+    ) -> Iterator[tuple[A, R]]:
         pool, storage, target = self._pool, self._request.what.backup.storage, self.target
         addresses = {store.id: store.address for store in self._stores.pd.stores()}
 
-        def submit(job: tuple[bytes, _A]) -> None:
+        def submit(job: tuple[bytes, A]) -> None:
             own = HostJob(storage, target, partial(writable_until, lease=lease), work, job[1])
             peers = self._stores.region_of(job[0]).peers
             near = [addresses[each.store_id] for each in peers if each.store_id in addresses]

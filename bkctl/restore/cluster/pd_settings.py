@@ -14,7 +14,7 @@ All of this applies only to a restore that includes TiDB's meta keys.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from enum import Enum
+from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 
@@ -55,7 +55,7 @@ _AFFINITY_LIMIT = "PD follows AFFINITY only if its schedule.affinity-schedule-li
 _SOURCE_ID = "TiCDC would take this cluster for the one that was backed up"
 
 
-class SettingKind(str, Enum):
+class SettingKind(StrEnum):
     """The kinds of TiDB settings that a restore handles. The values appear in JSON output."""
 
     RESOURCE_GROUP = "resource_group"
@@ -68,7 +68,7 @@ class SettingKind(str, Enum):
     TTL = "ttl"
 
 
-class SettingStatus(str, Enum):
+class SettingStatus(StrEnum):
     """The outcome of restoring a TiDB setting; `enabled` and `disabled` apply only to TTL."""
 
     PLANNED = "planned"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -35,16 +35,14 @@ _LEAST_JOBS = 64
 # More uploads than this could each be so slow on one network link that they time out.
 _MOST_WORKERS = 64
 _MEMORY_PER_WORKER = 256 << 20
-_A = TypeVar("_A")
-_R = TypeVar("_R")
 
 
 class Workers(Protocol):
     """The processes that run the jobs of one restore."""
 
-    def run(
-        self, work: Callable[[HostContext, _A], _R], jobs: Iterable[tuple[bytes, _A]]
-    ) -> Generator[tuple[_A, _R], None, None]:
+    def run[R, A](
+        self, work: Callable[[HostContext, A], R], jobs: Iterable[tuple[bytes, A]]
+    ) -> Generator[tuple[A, R]]:
         """Call a picklable function in the workers, and yield each argument with its result.
 
         Each job is (a raw user key of its data, argument). Results come in any order. An error of
@@ -88,9 +86,9 @@ class LocalWork(Struct, frozen=True):
     permit: Callable[[PdClient], float]
     is_in_use: bool
 
-    def run(
-        self, work: Callable[[HostContext, _A], _R], jobs: Iterable[tuple[bytes, _A]]
-    ) -> Generator[tuple[_A, _R], None, None]:
+    def run[R, A](
+        self, work: Callable[[HostContext, A], R], jobs: Iterable[tuple[bytes, A]]
+    ) -> Generator[tuple[A, R]]:
         """Run jobs as `Workers.run` describes."""
         request, pool, fetching = self.request, self.pool, self.request.what.fetching
         storage, rate = request.what.backup.storage, fetching.rate_limit
@@ -117,7 +115,7 @@ class LocalWork(Struct, frozen=True):
                 raise
 
 
-def in_jobs(items: Sequence[_A], size_of: Callable[[_A], int]) -> Iterator[Sequence[_A]]:
+def in_jobs[A](items: Sequence[A], size_of: Callable[[A], int]) -> Iterator[Sequence[A]]:
     """Group `items`, which are in key order, into jobs of limited size, and yield them shuffled.
 
     Adjacent Regions can be on the same stores, so jobs in key order would leave the others idle.

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from bkctl.errors import ReaderLostError, WorkerDiedError
 
 _RETRIES = 3
-_T = TypeVar("_T")
 
 
 class LostReaders:
@@ -28,7 +26,7 @@ class LostReaders:
         )
 
 
-def despite_lost_readers(attempt: Callable[[], _T], notify: Callable[[str], None]) -> _T:
+def despite_lost_readers[T](attempt: Callable[[], T], notify: Callable[[str], None]) -> T:
     """Return the result of `attempt`, retrying it if a process that reads a store is lost.
 
     `attempt` must open the stores itself. That leaves out the hosts that are down, where the

@@ -20,7 +20,7 @@ from bkctl.source.model.scope import Scope
 from bkctl.store.open_store import SourceOptions
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.keys import KeySet
     from bkctl.raft.stores import Stores

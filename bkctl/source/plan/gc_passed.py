@@ -6,7 +6,7 @@ can therefore be missing, or have an older value, and all keys are uncertain.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -17,7 +17,6 @@ from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest
 
-_Request = TypeVar("_Request", bound="SourceRequest")
 
 _ALL_UNCERTAIN = UncoveredKeys(
     KeyRange(b"", b""),
@@ -26,7 +25,7 @@ _ALL_UNCERTAIN = UncoveredKeys(
 )
 
 
-def accept_gc_passed(request: _Request, error: GcPassedError) -> _Request:
+def accept_gc_passed[Request: SourceRequest](request: Request, error: GcPassedError) -> Request:
     """Handle `error`, which says that GC has passed the timestamp to read at.
 
     With --skip-damaged, return `request` with all keys marked as possibly missing or outdated.

@@ -20,7 +20,7 @@ from bkctl.source.plan.store_kind import require_right_mode, require_tikv_keys
 from bkctl.store.open_store import Source
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.keys import KeySet
     from bkctl.raft.histories import OldDisk

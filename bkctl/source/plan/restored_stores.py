@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from bkctl.source.model.scope import Scope
     from bkctl.store.open_store import Source
 
-_Request = TypeVar("_Request", bound="SourceRequest")
 
 RECORD_NAME = "bkctl-restore.txt"
 """The file in a directory of `restore --to`, whose first line lists the restored backups."""
@@ -74,7 +73,9 @@ def check_has_history(stores: Stores, scope: Scope, *, needs_start: bool) -> Non
     check_after_restores(marks, scope.asked, ts)
 
 
-def check_restore_finished(request: _Request, stores: Stores, scope: Scope) -> _Request:
+def check_restore_finished[Request: SourceRequest](
+    request: Request, stores: Stores, scope: Scope
+) -> Request:
     """Raise UsageError if a restore of the whole cluster is unfinished, or was at `scope`'s end.
 
     With --skip-damaged, return `request` with all keys as uncertain instead.

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
 
-_T = TypeVar("_T")
 _REPLICAS = 3
 _NAME = b"tikv_gc_safe_point"
 _TIME = re.compile(r"(\d{8}-\d\d:\d\d:\d\d)(?:\.(\d{1,3})\d*)? ([+-]\d{4})")
@@ -89,9 +88,9 @@ def stored_safe_point(stores: Stores) -> int | None:
     return max(filter(None, points), default=None)
 
 
-def from_each_store(
-    read: Callable[[OpenStore], _T], sources: Sequence[OpenStore], bounds: tuple[bytes, bytes]
-) -> Iterator[_T]:
+def from_each_store[T](
+    read: Callable[[OpenStore], T], sources: Sequence[OpenStore], bounds: tuple[bytes, bytes]
+) -> Iterator[T]:
     """Yield the result of `read` for each store in which the data keys in `bounds` can be read.
 
     Raise a store's error in the end if it has replicas of keys that no other store could supply, so

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Struct, field, msgpack
 from msgspec.structs import replace
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
 
     from bkctl.raft.open_store import OpenStore
 
-_T = TypeVar("_T")
 # These limit the command's memory while it searches for the keys that differ.
 _RANGES_AT_A_TIME, _SPANS_AT_A_TIME = 64, 8
 
@@ -253,7 +252,7 @@ class SnapshotComparison:
         return answers
 
 
-def _batches(items: Iterable[_T], size: int) -> Iterator[list[_T]]:
+def _batches[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     left = iter(items)
     while batch := list(islice(left, size)):
         yield batch

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct, structs
 
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
 THREADS = 2
 MAX_IN_FLIGHT = 4
 SMALL_BYTES = 64 << 10
-
-_T = TypeVar("_T")
 
 
 class Saved(Struct, frozen=True):
@@ -137,7 +135,7 @@ class Saver:
 
         return self._submit(write)
 
-    def _submit(self, call: Callable[..., _T], *arguments: Any) -> Future[_T]:
+    def _submit[T](self, call: Callable[..., T], *arguments: Any) -> Future[T]:
         while not self._in_flight.acquire(timeout=heartbeat.BEAT_SECONDS):
             heartbeat.alive()
         pending = self._threads.submit(call, *arguments)

@@ -13,7 +13,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import BinaryIO, ClassVar
 
@@ -235,7 +235,7 @@ class CloudStorage(Storage):
 
     def _lock_until(self, until: float) -> ObjectLock:
         assert self._retention is not None
-        end = datetime.fromtimestamp(math.ceil(until), timezone.utc)
+        end = datetime.fromtimestamp(math.ceil(until), UTC)
         return ObjectLock(end, self._retention.mode)
 
     def exchange(self, name: str, old: bytes, new: bytes | None) -> None:

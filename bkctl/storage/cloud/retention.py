@@ -9,7 +9,7 @@ These are S3's names. GCS calls the modes Unlocked and Locked, and Azure unlocke
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from msgspec import Struct
 
@@ -35,7 +35,7 @@ class Retention(Struct, frozen=True):
 
     def until(self) -> datetime:
         """Return the time until which a file written now must be protected from deletion."""
-        return datetime.now(timezone.utc) + self.span
+        return datetime.now(UTC) + self.span
 
 
 class ObjectLock(Struct, frozen=True):

@@ -10,7 +10,7 @@ Source: AWS Security Token Service API reference, "AssumeRole".
 from __future__ import annotations
 
 import os
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import urlsplit
@@ -183,7 +183,7 @@ def _assume_role_session(
         check = "check role-arn, external-id and the role's trust policy"
         with reporting(spec.display, tokens.meta.endpoint_url, "", what, check):
             found = tokens.assume_role(**request)["Credentials"]
-            if found["Expiration"] <= datetime.now(timezone.utc):
+            if found["Expiration"] <= datetime.now(UTC):
                 what = f"{what} (the returned credentials have already expired)"
                 raise failure(spec.display, "", what, "set this machine's clock")
             return {

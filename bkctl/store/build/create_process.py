@@ -16,7 +16,7 @@ from bkctl.errors import CorruptionError, WorkerDiedError
 from bkctl.process.helper import Helper, HelperDiedError
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
     from bkctl.store.build.create import NewStore, RefusedFile
 

@@ -15,7 +15,7 @@ import hashlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec import Raw, Struct, msgpack
 
@@ -30,7 +30,6 @@ CACHE_PREFIX = "bkctl-logs-"
 CACHE_VARIABLE = "_BKCTL_LOG_CACHE"
 """Names the directory that a host provides for the cache until the command ends."""
 _RECORD = "RECORD"
-_T = TypeVar("_T")
 
 
 class LogCache(Struct, frozen=True):
@@ -68,7 +67,7 @@ class CacheEntry(Struct, frozen=True):
     cipher: Cipher
     state: bytes
 
-    def find(self, kind: type[_T]) -> _T | None:
+    def find[T](self, kind: type[T]) -> T | None:
         """Return the record, or None if there is none for the log's current files."""
         with temp_file_errors(self.folder):
             try:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 
-class Priority(str, Enum):
+class Priority(StrEnum):
     """The CPU and I/O priority of the readers; `auto` is low if TiKV has the store open."""
 
     AUTO = "auto"

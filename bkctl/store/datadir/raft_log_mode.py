@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 
-class RaftLogMode(str, Enum):
+class RaftLogMode(StrEnum):
     """Which Raft log entries to apply: those known to be committed, all, or none."""
 
     COMMITTED = "committed"

@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from bkctl.errors import CancelledError, CorruptionError, SourceError
 from bkctl.process.files.reads import list_names
@@ -47,20 +47,18 @@ _ROUNDS = 10_000
 # How long a running store may take to finish the MANIFEST record that it is writing.
 _PAUSES, _PAUSE_SECONDS = 100, 0.01
 
-_File = TypeVar("_File", LiveFile, BlobFileMeta)
 
-
-class _FileSet(Generic[_File]):
+class _FileSet[File: (LiveFile, BlobFileMeta)]:
     """Keeps `held` equal to the files that a MANIFEST lists.
 
     `problem` is the error for a listed file that is missing or has the wrong size.
     """
 
-    def __init__(self, held: HeldFiles, describe: Callable[[_File], str]) -> None:
+    def __init__(self, held: HeldFiles, describe: Callable[[File], str]) -> None:
         self._held = held
-        self._describe: Callable[[_File], str] = describe
+        self._describe: Callable[[File], str] = describe
         self._names: dict[int, str] = {}
-        self._unopened: dict[int, _File] = {}
+        self._unopened: dict[int, File] = {}
         self.problem: CorruptionError | None = None
 
     @property
@@ -68,7 +66,7 @@ class _FileSet(Generic[_File]):
         """The number of listed files that are not open yet."""
         return len(self._unopened)
 
-    def note(self, changes: Mapping[int, _File | None], *, is_complete: bool) -> None:
+    def note(self, changes: Mapping[int, File | None], *, is_complete: bool) -> None:
         """Apply MANIFEST changes: close the deleted files, and queue the new files for `open`.
 
         With `is_complete`, `changes` lists all live files, so any other file counts as deleted.

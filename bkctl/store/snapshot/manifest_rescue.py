@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.log import read_records, split_into_blocks, write_records
@@ -33,7 +32,6 @@ from bkctl.store.snapshot.named_manifest import NamedManifest
 from bkctl.store.titan.blob_file import BlobFile
 from bkctl.store.titan.manifest import BlobFileMeta, read_titan_manifest
 
-_State = TypeVar("_State")
 _REAPPEAR = (
     "rows may be missing or outdated, and rows that were deleted, or moved to another store, can "
     "reappear"
@@ -173,7 +171,7 @@ class ManifestRescue:
             return [named, *newest_first[: newest_first.index(named)]]
         return newest_first
 
-    def _read(self, path: Path, parse: Callable[..., _State]) -> _State:
+    def _read[State](self, path: Path, parse: Callable[..., State]) -> State:
         manifest = NamedManifest(path.parent, self._layout.at_rest, path.name)
         with manifest.opened() as descriptor:
             return parse(manifest.blocks(descriptor), path, torn_tail_ok=self._point_in_time)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from bkctl.codec.log import (
     BLOCK_SIZE,
@@ -113,10 +113,7 @@ class ReplayedManifest(Protocol):
         """Apply the next record; raise CorruptionError or SourceError if that is impossible."""
 
 
-_Versions = TypeVar("_Versions", bound=ReplayedManifest)
-
-
-class FollowedManifest(Generic[_Versions]):
+class FollowedManifest[Versions: ReplayedManifest]:
     """Parses a MANIFEST once, and afterwards only the records that the store appends.
 
     - `named`: the MANIFEST that was read last.
@@ -130,7 +127,7 @@ class FollowedManifest(Generic[_Versions]):
     def __init__(
         self,
         choose: Callable[[], NamedManifest],
-        make: Callable[[], _Versions],
+        make: Callable[[], Versions],
         pread: Pread,
         *,
         torn_tail_ok: bool,

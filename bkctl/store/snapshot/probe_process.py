@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec import Struct
 
@@ -27,8 +27,6 @@ _BATCH_RECORDS = 1024
 _BATCH_BYTES = 1 << 20
 # A store's metadata records are a few hundred bytes, plus Region keys of a few KiB.
 _MAX_VALUE = 1 << 20
-_Request = TypeVar("_Request")
-_Answer = TypeVar("_Answer")
 
 
 class StoreFacts(Struct, frozen=True):
@@ -126,12 +124,12 @@ def reader_death_error(source: Path, death: HelperDiedError) -> BkctlError:
     )
 
 
-def ask_reader(
-    make: Callable[[], Callable[[_Request], Iterator[_Answer]]],
-    request: _Request,
+def ask_reader[Request, Answer](
+    make: Callable[[], Callable[[Request], Iterator[Answer]]],
+    request: Request,
     source: Path,
     is_cancelled: Callable[[], bool],
-) -> Iterator[_Answer]:
+) -> Iterator[Answer]:
     """Yield the answers to one request about the damaged store `source`, from a new subprocess.
 
     `make` is called in that subprocess, and returns the function that handles the request.

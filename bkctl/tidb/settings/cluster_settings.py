@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct, field
@@ -26,7 +25,6 @@ from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tidb.settings.table_attributes import Attributes, read_attributes
 from bkctl.tidb.tablecodec import field_of, hash_range
 
-_Stored = TypeVar("_Stored", PlacementPolicy, ResourceGroup)
 _DECODE_ERRORS = (ValueError, msgspec.MsgspecError, RecursionError)
 
 
@@ -154,9 +152,9 @@ def alter_statements(table: TableInfo, change: str, *, is_cached: bool) -> tuple
     return tuple(f"ALTER TABLE {quoted(table.database.name, table.name)} {e};" for e in steps)
 
 
-def _read_hash(
-    records: Records, key: bytes, kind: type[_Stored], label: str, problems: list[str]
-) -> Iterator[_Stored]:
+def _read_hash[Stored: (PlacementPolicy, ResourceGroup)](
+    records: Records, key: bytes, kind: type[Stored], label: str, problems: list[str]
+) -> Iterator[Stored]:
     """Yield the resource groups or placement policies stored in the TiDB meta hash `key`.
 
     Entries that are being created or dropped are skipped. Messages about unreadable entries and

@@ -8,7 +8,7 @@ screen's width, and the colours follow the reader's light or dark preference.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from html import escape
 from pathlib import Path
 
@@ -88,7 +88,7 @@ def page(title: str, subtitle: str, body: Iterable[str], now: float, state: str 
             f"{_HEAD}<title>{text(title)}</title>\n<style>\n{style}</style></head><body>\n",
             f'<h1>{text(title)}{badge}</h1><p class="dim">{text(subtitle)}</p>\n',
             *body,
-            f"<footer>bkctl {__version__}, {to_minute(datetime.fromtimestamp(now, timezone.utc))}. "
+            f"<footer>bkctl {__version__}, {to_minute(datetime.fromtimestamp(now, UTC))}. "
             "All times are in UTC.</footer></body></html>\n",
         ]
     )

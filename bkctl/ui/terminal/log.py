@@ -20,7 +20,7 @@ import json
 import os
 import sys
 import time
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 
 from bkctl.errors import UsageError
@@ -33,7 +33,7 @@ from bkctl.ui.terminal.printable import printable
 _PREFIXES = {"info": "bkctl: ", "warning": "bkctl: warning: ", "error": "bkctl: "}
 
 
-class LogFormat(str, Enum):
+class LogFormat(StrEnum):
     """The format of log lines on stderr: human-readable text or JSON."""
 
     TEXT = "text"

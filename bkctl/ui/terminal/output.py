@@ -10,7 +10,6 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -24,7 +23,6 @@ ROW_SEPARATOR = ",\n    "
 _MAX_UNUSED = 16
 _MOST_IN_FLOAT = 1 << 53
 _PIECES = 4096
-_Item = TypeVar("_Item")
 _quoted = json.encoder.encode_basestring_ascii
 
 
@@ -178,7 +176,7 @@ class Page(Struct, frozen=True):
         segments.append(_redact_and_escape(text))
         self._write("".join(segments))
 
-    def limited(self, items: Sequence[_Item], most: int, noun: str = "") -> Iterator[_Item]:
+    def limited[Item](self, items: Sequence[Item], most: int, noun: str = "") -> Iterator[Item]:
         """Yield the first `most` items for the caller to print, and then print how many remain."""
         yield from items[:most]
         self.rest(len(items) - most, noun)

@@ -14,9 +14,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, TypeVar, cast
-
-_T = TypeVar("_T")
+from typing import Any, cast
 
 MARK = "?"
 # A report's `digest` includes the first keys of a range's segments.
@@ -93,9 +91,9 @@ def text(message: str) -> str:
     return _replaced(_USER_DATA, message) if _Current.is_on else message
 
 
-def strictly(value: _T) -> _T:
+def strictly[T](value: T) -> T:
     """Return a message or a JSON document without anything that may be encrypted data."""
-    return cast("_T", _hidden("", value, is_strict=True))
+    return cast("T", _hidden("", value, is_strict=True))
 
 
 def key_in_hex(raw_key: bytes) -> str:
@@ -108,12 +106,12 @@ def names(listed: Sequence[str]) -> Sequence[str]:
     return [MARK] * len(listed) if _Current.is_on else listed
 
 
-def document(value: _T) -> _T:
+def document[T](value: T) -> T:
     """Return a JSON document with keys and table names replaced by `?`, if redaction is on."""
     return _hidden("", value) if _Current.is_on else value
 
 
-def rows(columns: Sequence[str], listed: Iterable[Sequence[_T]]) -> Iterable[Sequence[_T]]:
+def rows[T](columns: Sequence[str], listed: Iterable[Sequence[T]]) -> Iterable[Sequence[T]]:
     """Return the output rows `listed`, with TiKV keys and table names hidden if --redact is on.
 
     Hidden text becomes `?`. `columns` holds the name of each field of a row.

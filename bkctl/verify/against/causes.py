@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 
-class DifferenceCause(str, Enum):
+class DifferenceCause(StrEnum):
     """The reason why a key differs between a backup chain and the store it is compared with.
 
     The `*_SINCE` causes do not prove that the backup is wrong: the key may have been changed,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -11,7 +11,7 @@ from bkctl.pitr.replay.differences import GroupDifferences
 from bkctl.tidb.schema.table_names import TableNames
 
 
-class DifferingKind(str, Enum):
+class DifferingKind(StrEnum):
     """The kind of keys that differ. `SCHEMA` is a table's definition or its ID counters."""
 
     ROWS = "rows"
@@ -20,7 +20,7 @@ class DifferingKind(str, Enum):
     META = "meta_keys"
 
 
-class Cause(str, Enum):
+class Cause(StrEnum):
     """The reason why data is missing after a log is replayed onto its base backup."""
 
     NOT_LOGGED = "not_logged"
@@ -46,7 +46,7 @@ class ReplayFinding(Struct, frozen=True):
     evidence: str = ""
 
 
-class Handled(str, Enum):
+class Handled(StrEnum):
     """The reason why a difference in a table or index is not reported as a finding."""
 
     REBUILT = "rebuilt_index"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from enum import Enum
+from enum import StrEnum
 
 from msgspec import Struct
 
@@ -10,7 +10,7 @@ NO_SCHEMAS = "there are no TiDB schemas"
 DAMAGED_SCHEMAS = "some of TiDB's schemas are missing or uncertain"
 
 
-class RowFault(str, Enum):
+class RowFault(StrEnum):
     """What is wrong with one row or index entry."""
 
     MISSING_ENTRY = "missing_entry"
@@ -20,7 +20,7 @@ class RowFault(str, Enum):
     UNDECODABLE = "undecodable"
 
 
-class Skip(str, Enum):
+class Skip(StrEnum):
     """Why a table, an index or the values of an index were not compared."""
 
     NOT_COVERED = "not_covered"

@@ -1,7 +1,7 @@
 """Tests of the plans for generated values, ID counters, TTL and swapped tables, without TiDB."""
 
 import sqlite3
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -129,7 +129,7 @@ def test_expired_rows_are_reported(kind, interval, unit, hours, effect):
     ttl["interval_time_unit"] = TIME_UNITS.index(unit) + 1
     info = table(column(1, "at", kind), ttl_info=ttl)
     expiry = Expiry(PhysicalTable(100, [Definition(1, info)]), None)
-    wanted = {"at": f"'{datetime.now(timezone.utc) - timedelta(hours=hours):%F %T}'"}
+    wanted = {"at": f"'{datetime.now(UTC) - timedelta(hours=hours):%F %T}'"}
     assert (
         expiry.describe(None, wanted).removeprefix("the table's TTL job ").partition(" ")[0]
         == effect

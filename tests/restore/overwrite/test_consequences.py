@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -30,7 +30,7 @@ KEY = {
 
 
 def row_of_age(days):
-    day = datetime.now(timezone.utc) - timedelta(days=days)
+    day = datetime.now(UTC) - timedelta(days=days)
     packed = ((day.year * 13 + day.month) << 5 | day.day) << 41
     return row_v2({2: packed.to_bytes(8, "little")})
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import os
 import sys
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from azure.storage.blob import ContainerSasPermissions, generate_container_sas
@@ -105,7 +105,7 @@ def sas_token() -> str:
         "bucket",
         account_key=AZURE_KEY,
         permission=ContainerSasPermissions(read=True, write=True, list=True, delete=True),
-        expiry=datetime.now(timezone.utc) + timedelta(hours=1),
+        expiry=datetime.now(UTC) + timedelta(hours=1),
     )
 
 

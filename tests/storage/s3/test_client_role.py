@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from urllib.parse import parse_qs
 from uuid import uuid4
 
@@ -68,7 +68,7 @@ def expiring(proxy: FaultProxy, after: timedelta) -> list[Request]:
         if not is_about_role(request):
             return answer
         asked.append(request)
-        end = (datetime.now(timezone.utc) + after).strftime("%Y-%m-%dT%H:%M:%SZ").encode()
+        end = (datetime.now(UTC) + after).strftime("%Y-%m-%dT%H:%M:%SZ").encode()
         body = re.sub(rb"(?<=<Expiration>)[^<]+", end, answer.body)
         return Answer(answer.status, answer.headers, body)
 

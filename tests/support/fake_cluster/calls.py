@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 
@@ -13,7 +13,6 @@ from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.regions import Region
 from tests.support.fake_cluster.state import Refused, State, Store
 
-_Response = TypeVar("_Response")
 _EARLY = frozenset({Fault.SPLIT, Fault.MERGE, Fault.MOVE_LEADER, Fault.MOVE_PEER})
 # TiKV sends an answer of any size, so bkctl must never ask for one that is this large.
 _HARMFUL_BYTES = 32 << 20
@@ -35,14 +34,14 @@ class Calls:
         self.state = state
         self.store = store
 
-    def answer(
+    def answer[Response](
         self,
         method: str,
         region_id: int,
         context: grpc.ServicerContext,
-        work: Callable[[frozenset[Fault]], _Response],
-        refuse: Callable[[errorpb_pb2.Error], _Response],
-    ) -> _Response:
+        work: Callable[[frozenset[Fault]], Response],
+        refuse: Callable[[errorpb_pb2.Error], Response],
+    ) -> Response:
         """Call `work` with the injected faults, and return its response.
 
         If it raises Refused, return the response that `refuse` builds from the Region error.
@@ -61,13 +60,13 @@ class Calls:
             _cut(context)
         return response
 
-    def _work(
+    def _work[Response](
         self,
         region_id: int,
         drawn: frozenset[Fault],
-        work: Callable[[frozenset[Fault]], _Response],
-        refuse: Callable[[errorpb_pb2.Error], _Response],
-    ) -> _Response:
+        work: Callable[[frozenset[Fault]], Response],
+        refuse: Callable[[errorpb_pb2.Error], Response],
+    ) -> Response:
         try:
             with self.state.lock:
                 region = self.state.regions.find(region_id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -30,8 +30,6 @@ from tests.support.fake_cluster.reading import locks_in
 from tests.support.fake_cluster.regions import Region
 from tests.support.fake_cluster.state import State, Store
 from tests.support.fake_cluster.transactions import Denied, Ending, check_secondaries, check_status
-
-_Response = TypeVar("_Response")
 
 
 class EndingCalls:
@@ -150,17 +148,17 @@ class EndingCalls:
 
         return self._end("KvBatchRollback", request, context, end, BatchRollbackResponse)
 
-    def _end(
+    def _end[Response](
         self,
         method: str,
         request: CommitRequest | BatchRollbackRequest,
         context: grpc.ServicerContext,
         end: Callable[[Ending], None],
-        response: Callable[..., _Response],
-    ) -> _Response:
+        response: Callable[..., Response],
+    ) -> Response:
         """Commit or roll back all keys of a request atomically, by calling `end`."""
 
-        def work(region: Region) -> _Response:
+        def work(region: Region) -> Response:
             self._check_keys(region, request.keys)
             ending = Ending(self._store.data, request.start_version)
             try:
@@ -172,19 +170,19 @@ class EndingCalls:
 
         return self._answer(method, request.context, context, work, response)
 
-    def _answer(
+    def _answer[Response](
         self,
         method: str,
         asked: Context,
         context: grpc.ServicerContext,
-        work: Callable[[Region], _Response],
+        work: Callable[[Region], Response],
         response: Callable[..., Any],
-    ) -> _Response:
-        def in_region(_drawn: frozenset[Fault]) -> _Response:
+    ) -> Response:
+        def in_region(_drawn: frozenset[Fault]) -> Response:
             return work(self._state.region_for(self._store, asked))
 
-        def refuse(error: errorpb_pb2.Error) -> _Response:
-            refused: _Response = response(region_error=error)
+        def refuse(error: errorpb_pb2.Error) -> Response:
+            refused: Response = response(region_error=error)
             return refused
 
         return self._calls.answer(method, asked.region_id, context, in_region, refuse)

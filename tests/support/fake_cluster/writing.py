@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import grpc
 
@@ -42,7 +42,6 @@ from tests.support.fake_cluster.transactions import Denied, Ending
 _SHORT = 255
 # TiKV's default `max-key-size` and `raft-entry-max-size`.
 _MOST_KEY_BYTES, _MOST_ENTRY_BYTES = 8 << 10, 8 << 20
-_Response = TypeVar("_Response")
 
 
 class _RawRequest(Protocol):
@@ -106,15 +105,15 @@ class WritingCalls:
         pairs = [(key, None, 0) for key in request.keys]
         return self._write_raw("RawBatchDelete", request, context, pairs, RawBatchDeleteResponse)
 
-    def _write_raw(
+    def _write_raw[Response](
         self,
         method: str,
         request: _RawRequest,
         context: grpc.ServicerContext,
         pairs: Iterable[tuple[bytes, bytes | None, int]],
-        response: Callable[..., _Response],
-    ) -> _Response:
-        def work(_drawn: frozenset[Fault]) -> _Response:
+        response: Callable[..., Response],
+    ) -> Response:
+        def work(_drawn: frozenset[Fault]) -> Response:
             found = [self._record(*pair) for pair in pairs]
             keys = [key for key, _, _ in pairs]
             if problem := self._misfit(request.context, method, keys, is_raw=True):
@@ -127,7 +126,7 @@ class WritingCalls:
             self._propose(region, [Change(family, key, value) for key, value in found])
             return response()
 
-        def refuse(error: errorpb_pb2.Error) -> _Response:
+        def refuse(error: errorpb_pb2.Error) -> Response:
             return response(region_error=error)
 
         return self._calls.answer(method, request.context.region_id, context, work, refuse)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 from bkctl.codec.tso import compose
@@ -35,7 +35,7 @@ def daily_log(folder: Path, pattern: str, stalled: int = -1) -> None:
     for name, metadata in all_metadata(folder).items():
         [file] = metadata.file_groups
         ts = file.parts[0].min_ts
-        hour = datetime.fromtimestamp((ts >> 18) // 1000, timezone.utc)
+        hour = datetime.fromtimestamp((ts >> 18) // 1000, UTC)
         data, file.path = (folder / file.path), f"v1/{hour:%Y%m%d/%H}/1/{ts}-{UUID}.log"
         write(folder, file.path, data.read_bytes())
         new = pattern.format(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 from msgspec import structs
 
 from bkctl.codec.tso import compose
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
 
-START = datetime(2026, 1, 1, tzinfo=timezone.utc)
+START = datetime(2026, 1, 1, tzinfo=UTC)
 HOUR = 3600
 
 

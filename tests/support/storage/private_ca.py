@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -26,7 +26,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Path:
         name: x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"{name} of tests")])
         for name in keys
     }
-    now = datetime.now(timezone.utc)
+    now = datetime.now(UTC)
     for name, key in keys.items():
         extension = (
             x509.BasicConstraints(ca=True, path_length=None)

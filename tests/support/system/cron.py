@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -27,7 +27,7 @@ from tests.support.oracles import ROOT
 from tests.tidb import made
 from tests.tidb.made import MadeTidb
 
-FIRST_DAY = datetime(2041, 1, 18, tzinfo=timezone.utc)
+FIRST_DAY = datetime(2041, 1, 18, tzinfo=UTC)
 # Runs bkctl at a given time, and kills it after a given number of changes to the storage.
 PROGRAM = """
 import os, sys, time_machine

@@ -4,7 +4,7 @@ import io
 import json
 import sys
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -33,7 +33,7 @@ def test_text_lines_have_a_prefix_for_their_level(capsys: pytest.CaptureFixture[
 
 def test_json_format_logs_one_object_per_line(capsys: pytest.CaptureFixture[str]) -> None:
     log.use(log.LogFormat.JSON)
-    before = datetime.now(timezone.utc)
+    before = datetime.now(UTC)
     log.warning("gaps", 'a "quoted"\nline ü\x00', gaps=2, names=["a"])
     log.detail("published", "four", "error")
     first, second = map(json.loads, capsys.readouterr().err.splitlines())

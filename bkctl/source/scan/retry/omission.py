@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from bkctl.regions.plan import BackupRange
     from bkctl.source.model.context import Reading, ReadPlan, RunContext
 
-_Reading = TypeVar("_Reading", bound="Reading")
 
 # How often a range is retried with one more key excluded, before the rest of it is omitted.
 _ROUNDS = 64
@@ -44,7 +43,7 @@ def omit_unreadable_keys(
     return retry_failures(result, (undecided, _OmitMissingValues(undecided), corrupt))
 
 
-def allow_omission(reading: _Reading) -> _Reading:
+def allow_omission[ReadingT: Reading](reading: ReadingT) -> ReadingT:
     """Return a copy of `reading` whose scan omits unreadable keys instead of failing."""
     return replace(reading, may_omit=reading.request.skips_damaged)
 
