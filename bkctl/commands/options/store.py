@@ -19,6 +19,7 @@ from bkctl.commands.options.region_map import own_regions_loader, region_map_loa
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.process.events import Routine
+from bkctl.process.files.reads import exists, is_dir
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.ui.terminal import log
@@ -368,9 +369,9 @@ def _matches(name: str, text: str | Path) -> list[Path]:
     """Expand a path or glob pattern into directories; raise UsageError if nothing matches."""
     if text == "":
         raise UsageError(f"{name} is empty; specify the TiKV data directory")
-    if isinstance(text, Path) or not glob.has_magic(text) or Path(text).exists():
+    if isinstance(text, Path) or not glob.has_magic(text) or exists(text):
         return [Path(text)]
-    found = [Path(each) for each in sorted(glob.glob(text)) if Path(each).is_dir()]
+    found = [Path(each) for each in sorted(glob.glob(text)) if is_dir(each)]
     if not found:
         raise UsageError(
             f"{name} {text}: no directory matches the pattern; check the path, and that this user "

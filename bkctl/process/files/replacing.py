@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from bkctl.process.files.ownership import opened_parent, resolve_links
+from bkctl.process.files.reads import exists, is_dir, is_file
 from bkctl.process.files.sync import sync_directory_at
 
 
@@ -41,9 +42,9 @@ def _target(path: Path) -> Path:
     target = resolve_links(path)
     if target.is_relative_to("/proc"):  # /dev/stdout can be redirected to a file.
         target = Path(os.path.realpath(target))
-    if target.is_dir():
+    if is_dir(target):
         raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR))
-    if target.exists() and not target.is_file():
+    if exists(target) and not is_file(target):
         raise OSError(errno.EINVAL, "not a regular file")
     return target
 
