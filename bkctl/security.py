@@ -37,6 +37,17 @@ def system_ca_file() -> str:
     return next(filter(os.path.isfile, _SYSTEM_CA_FILES), None) or certifi.where()
 
 
+def accept_usual_certificates() -> None:
+    """Have urllib3 verify certificates as `Tls.context` does, in the whole process.
+
+    Its strict mode rejects many companies' CAs for a missing extension. The chain, the dates and
+    the name are still verified. The clouds' libraries make sessions that take no context.
+    """
+    from urllib3.util import ssl_
+
+    vars(ssl_)["VERIFY_X509_STRICT"] = 0
+
+
 class Tls(Struct, frozen=True):
     """The paths of the PEM files for TLS connections to a cluster (--ca, --cert and --key).
 

@@ -27,6 +27,7 @@ from azure.identity import DefaultAzureCredential
 from azure.storage.blob import ContainerClient
 
 from bkctl.errors import UsageError
+from bkctl.security import accept_usual_certificates
 from bkctl.storage.cloud.options import ca_option, endpoint_option, timeouts_option
 from bkctl.storage.limit import ThrottledBody
 from bkctl.storage.spec import StorageSpec
@@ -72,6 +73,7 @@ def open_container(
     With `is_tree`, use the account's Data Lake (dfs) endpoint, which is the only one that can
     remove directories. Raises UsageError for invalid options or credentials.
     """
+    accept_usual_certificates()
     connect, read = timeouts_option(spec)
     account = spec.option("account-name") or os.environ.get("AZURE_STORAGE_ACCOUNT", "")
     endpoint = _endpoint(spec, account)

@@ -21,6 +21,7 @@ from requests.adapters import HTTPAdapter
 
 from bkctl.errors import UsageError
 from bkctl.process.files.small import UnfitFileError, read_small
+from bkctl.security import accept_usual_certificates
 from bkctl.storage.base import failure
 from bkctl.storage.cloud.file_part import BLOCK, FileBody
 from bkctl.storage.cloud.options import ca_option
@@ -79,6 +80,7 @@ def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
 
     Sends no request to the storage. Raises StorageError if no credentials are found.
     """
+    accept_usual_certificates()
     # Access tokens are requested in a separate session.
     tokens = requests.Session()
     tokens.mount("https://", Adapter(None, ca_option(spec)))
