@@ -3,8 +3,8 @@
 A fault must not cause a wrong result with exit code 0, a change outside the target, a false
 finding, a traceback or a hang, and the next run must succeed. If a call never returns, a scheduled
 command must end, run its hook and stop holding GC. WORK_DIR/results.jsonl gets the details, and a
-later run skips the faults that have passed there. This needs Linux, a C compiler, and CPython 3.12
-or older.
+later run skips the faults that have passed there. This needs Linux, a C23 compiler, and CPython's
+headers.
 """
 
 import argparse
@@ -23,6 +23,7 @@ from tests.sweep.faults import plan
 from tests.sweep.runner import preload
 from tests.sweep.scenarios import SCENARIOS
 from tests.sweep.services import REQUEST, serving
+from tests.sweep.shim import build_shim
 from tests.sweep.trial import NOT_REACHED, OUTSIDE, Trial, set_up
 
 _SCENARIO = "SWEEP_SCENARIO"
@@ -48,8 +49,7 @@ def main():
     if _SCENARIO in os.environ:
         return sweep(os.environ[_SCENARIO], options)
     options.work_dir.mkdir(parents=True, exist_ok=True)
-    shim, source = options.work_dir / "failcall.so", Path(__file__).with_name("failcall.c")
-    subprocess.run(["cc", "-O1", "-shared", "-fPIC", "-o", shim, source], check=True)
+    shim = build_shim(options.work_dir)
     kept = {key: os.environ[key] for key in ("PATH", "PYTHONPATH") if key in os.environ}
     environment = kept | _ENVIRONMENT | {"LD_PRELOAD": str(shim), "HOME": str(options.work_dir)}
 

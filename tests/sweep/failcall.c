@@ -1,6 +1,4 @@
-/* Records or fails the file calls of a process tree. Linux and glibc only.
- *
- *   cc -O2 -shared -fPIC -o failcall.so failcall.c
+/* Records or fails the file calls of a process tree. Linux and glibc only. shim.py builds it.
  *
  * FAIL_ROOT   only paths below this directory are seen; paths below are relative to it
  * FAIL_LOG    gets "call, path, stack id, stack" for each failed call, or without FAIL_CALL for all
@@ -13,7 +11,7 @@
  * FAIL_HANG   the call never returns, and its thread handles no signal, as on a hung mount
  * FAIL_SIGNAL send this signal to the calling process instead, and let the call succeed
  *
- * All processes share the counters, in FAIL_LOG.count. Stacks need CPython 3.10 to 3.12.
+ * All processes share the counters, in FAIL_LOG.count.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -32,30 +30,27 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#define LOCAL static __thread __attribute__((tls_model("initial-exec")))
-#define REAL(name) ({ static void *f; (__typeof__(&name))(f ?: (f = dlsym(RTLD_NEXT, #name))); })
-enum { PATH = 1024, DUMP = 16384, DUMP_FD = -77, LARGE = 32 << 10 };
+#include "pystack.h"
+
+#define REAL(name) ({ static void *f; (typeof(&name))(f ?: (f = dlsym(RTLD_NEXT, #name))); })
+constexpr int PATH = 1024;
+constexpr int LARGE = 32 << 10;
 
 static const char *root, *log_path, *want_call, *want_path, *want_stack;
 static long nth, times, error;
 static struct { _Atomic long matched, failed; } *count;
-static void *(*thread_state)(void);
-static void (*dump_traceback)(int, void *);
-LOCAL char *dump;
-LOCAL size_t dumped;
 
 static long number(const char *name, long otherwise) {
     return getenv(name) ? atol(getenv(name)) : otherwise;
 }
 
 /* Reads the environment. A forking driver calls it again in the child. */
-__attribute__((constructor)) void failcall_start(void) {
+[[gnu::constructor]] void failcall_start() {
     char path[PATH];
     if (!getenv("FAIL_ROOT") || !(log_path = getenv("FAIL_LOG"))) return;
     want_call = getenv("FAIL_CALL"), want_path = getenv("FAIL_PATH"), want_stack = getenv("FAIL_STACK");
     nth = number("FAIL_NTH", 1), times = number("FAIL_TIMES", 1), error = number("FAIL_ERRNO", EIO);
-    thread_state = dlsym(RTLD_DEFAULT, "PyGILState_GetThisThreadState");
-    dump_traceback = dlsym(RTLD_DEFAULT, "_Py_DumpTraceback");
+    python_stack_start();
     snprintf(path, PATH, "%s.count", log_path);
     int fd = open(path, O_RDWR | O_CREAT, 0600);
     if (fd < 0 || ftruncate(fd, sizeof *count)) abort();
@@ -64,26 +59,8 @@ __attribute__((constructor)) void failcall_start(void) {
     root = getenv("FAIL_ROOT");
 }
 
-/* Writes this thread's bkctl frames as "file:line ...", innermost first, and returns their hash. */
-static unsigned python_stack(char *out) {
-    char text[DUMP], *rest = text, *line, *end = out;
-    void *state = thread_state && dump_traceback ? thread_state() : 0;
-    unsigned hash = 5381;
-    dump = text, dumped = 0, *out = 0;
-    if (state) dump_traceback(DUMP_FD, state); /* needs no GIL; `write` below collects it */
-    text[dumped] = 0;
-    /* The frames beyond these vary: a worker is forked or spawned, and reads may move to threads. */
-    while ((line = strsep(&rest, "\n")) && !strstr(line, " in _bootstrap") && !strstr(line, " in read_many")) {
-        if (strstr(line, "process/threads.py") || strstr(line, "files/reads.py")) continue;
-        char *file = strstr(line, "/bkctl/"), *quote = strstr(line, "\", line ");
-        if (file && quote) end += sprintf(end, "%.*s:%d ", (int)(quote - file - 7), file + 7, atoi(quote + 8));
-    }
-    for (; out < end; out++) hash = hash * 33 + *out;
-    return hash;
-}
-
 static int decide(const char *call, const char *path) {
-    char stack[DUMP], id[9], line[DUMP + PATH + 64];
+    char stack[STACK_SIZE], id[9], line[STACK_SIZE + PATH + 64];
     if (want_path && fnmatch(want_path, path, 0)) return 0;
     if (times && count->failed >= times) return 0;
     sprintf(id, "%08x", python_stack(stack));
@@ -134,16 +111,20 @@ static int refuses(int fd, size_t *n) {
 #define BY_FD(type, name, call, params, args) WRAP(type, name, params, args, call, fd, 0, -1)
 #define BY_PATH(name, call, params, args) WRAP(int, name, params, args, call, AT_FDCWD, p, -1)
 #define BY_BOTH(name, call, params, args) WRAP(int, name, params, args, call, fd, p, -1)
-#define NEXT(last, type) ({ va_list a; va_start(a, last); type v = va_arg(a, type); va_end(a); v; })
+#define NEXT(type) ({ va_list a; va_start(a); type v = va_arg(a, type); va_end(a); v; })
 #define OPENING (flags & O_CREAT ? "create" : "open")
 typedef const char *str;
 
-/* Calls that exist with and without the suffix 64. The __xstat family serves manylinux wheels. */
+/* Calls that exist with and without the suffix 64. The names with __ serve programs that are fortified
+ * or built for an older glibc, such as manylinux wheels and conda-forge's Python. */
 #define SIZED(W) \
-    BY_PATH(open##W, OPENING, (str p, int flags, ...), (p, flags, NEXT(flags, int))) \
-    BY_BOTH(openat##W, OPENING, (int fd, str p, int flags, ...), (fd, p, flags, NEXT(flags, int))) \
+    BY_PATH(open##W, OPENING, (str p, int flags, ...), (p, flags, NEXT(int))) \
+    BY_BOTH(openat##W, OPENING, (int fd, str p, int flags, ...), (fd, p, flags, NEXT(int))) \
+    int __open##W##_2(str p, int flags) { return open##W(p, flags, 0); } \
+    int __openat##W##_2(int fd, str p, int flags) { return openat##W(fd, p, flags, 0); } \
     WRAP(FILE *, fopen##W, (str p, str m), (p, m), *m == 'r' ? "open" : "create", AT_FDCWD, p, 0) \
     BY_FD(ssize_t, pread##W, "read", (int fd, void *b, size_t n, off_t o), (fd, b, n, o)) \
+    BY_FD(ssize_t, preadv##W, "read", (int fd, const struct iovec *v, int n, off_t o), (fd, v, n, o)) \
     ssize_t pwrite##W(int fd, const void *b, size_t n, off_t o) { \
         return refuses(fd, &n) ? -1 : REAL(pwrite##W)(fd, b, n, o); \
     } \
@@ -155,13 +136,14 @@ typedef const char *str;
     int __xstat##W(int v, str p, struct stat##W *s) { return stat##W(p, s); } \
     int __lxstat##W(int v, str p, struct stat##W *s) { return lstat##W(p, s); } \
     int __fxstat##W(int v, int fd, struct stat##W *s) { return fstat##W(fd, s); } \
+    int __fxstatat##W(int v, int fd, str p, struct stat##W *s, int f) { return fstatat##W(fd, p, s, f); } \
     WRAP(struct dirent##W *, readdir##W, (DIR *d), (d), "readdir", dirfd(d), 0, 0) \
     void *mmap##W(void *a, size_t n, int p, int f, int fd, off_t o) { \
         return fd >= 0 && fails("mmap", fd, 0) ? MAP_FAILED : (void *)syscall(SYS_mmap, a, n, p, f, fd, o); \
     } \
     int fcntl##W(int fd, int c, ...) { \
         int locks = c == F_GETLK || c == F_SETLK || c == F_OFD_GETLK || c == F_OFD_SETLK; \
-        return locks && fails("lock", fd, 0) ? -1 : REAL(fcntl##W)(fd, c, NEXT(c, void *)); \
+        return locks && fails("lock", fd, 0) ? -1 : REAL(fcntl##W)(fd, c, NEXT(void *)); \
     }
 SIZED()
 SIZED(64)
@@ -186,11 +168,7 @@ BY_BOTH(unlinkat, "unlink", (int fd, str p, int f), (fd, p, f))
 BY_PATH(mkdir, "mkdir", (str p, mode_t m), (p, m))
 BY_BOTH(mkdirat, "mkdir", (int fd, str p, mode_t m), (fd, p, m))
 
-ssize_t write(int fd, const void *bytes, size_t n) {
-    if (fd != DUMP_FD) return refuses(fd, &n) ? -1 : REAL(write)(fd, bytes, n);
-    if (dumped + n < DUMP) memcpy(dump + dumped, bytes, n), dumped += n;
-    return n;
-}
+ssize_t write(int fd, const void *b, size_t n) { return refuses(fd, &n) ? -1 : REAL(write)(fd, b, n); }
 
 /* Only a written file can fail to close, as on NFS. Its descriptor is released all the same. */
 int close(int fd) {

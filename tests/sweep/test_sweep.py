@@ -11,10 +11,7 @@ from tests.support.oracles import require_tool
 from tests.sweep.scenarios import SCENARIOS
 from tests.sweep.services import Bucket
 
-pytestmark = [
-    pytest.mark.thorough,
-    pytest.mark.skipif(sys.version_info >= (3, 13), reason="the sweep needs Python 3.12 or older"),
-]
+pytestmark = pytest.mark.thorough
 _SLOW = "three", "encrypted", "titan", "part", "log"
 
 
