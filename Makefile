@@ -126,7 +126,7 @@ refscan: $(BASELINE)  ## build the benchmark's baseline; needs g++, librocksdb-d
 
 $(BASELINE): examples/benchmark/refscan.cc
 	mkdir -p $(@D)
-	$(CXX) -O2 -std=c++17 -Wall -o $@ $< -lrocksdb -lcrypto -lpthread
+	$(CXX) -O2 -std=c++23 -Wall -o $@ $< -lrocksdb -lcrypto -lpthread
 
 # The baseline runs only if it has been built.
 bench: $(STAMP)  ## run the benchmark; add options with BENCH="--codec all --runs 5"

@@ -26,16 +26,18 @@
 
 #include <algorithm>
 #include <atomic>
+#include <bit>
 #include <cerrno>
 #include <charconv>
 #include <chrono>
-#include <cinttypes>
 #include <cstdint>
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <format>
 #include <fstream>
 #include <memory>
+#include <print>
 #include <sstream>
 #include <string>
 #include <thread>
@@ -134,11 +136,11 @@ constexpr char kPut = 'P', kDelete = 'D', kLock = 'L', kRollback = 'R', kShortVa
 uint64_t DecodeTs(Slice key) {
   uint64_t inverted;
   memcpy(&inverted, key.data() + key.size() - kTsSize, kTsSize);
-  return ~__builtin_bswap64(inverted);
+  return ~std::byteswap(inverted);
 }
 
 void AppendTs(uint64_t ts, string* key) {
-  uint64_t inverted = __builtin_bswap64(~ts);
+  uint64_t inverted = std::byteswap(~ts);
   key->append(reinterpret_cast<const char*>(&inverted), kTsSize);
 }
 
@@ -310,7 +312,7 @@ class RegionBackup {
   static constexpr int kStepsBeforeSeek = 8;
 
   string FilePath(size_t number, const string& family) const {
-    return settings_.out + "/" + std::to_string(number) + "_" + family + ".sst";
+    return std::format("{}/{}_{}.sst", settings_.out, number, family);
   }
 
   Iterator NewIterator(rocksdb::ColumnFamilyHandle* family) const {
@@ -413,8 +415,7 @@ uint64_t ParseNumber(const string& name, const string& text, uint64_t min, uint6
   const char* end = text.data() + text.size();
   auto parsed = std::from_chars(text.data(), end, number);
   if (parsed.ec != std::errc() || parsed.ptr != end || number < min || number > max) {
-    Fail(kUsage, name + " must be a number from " + std::to_string(min) + " to " +
-                     std::to_string(max) + ", not '" + text + "'");
+    Fail(kUsage, std::format("{} must be a number from {} to {}, not '{}'", name, min, max, text));
   }
   return number;
 }
@@ -476,7 +477,7 @@ int main(int count, char** arguments) {
   for (std::thread& thread : threads) thread.join();
   const std::chrono::duration<double> elapsed = std::chrono::steady_clock::now() - started;
 
-  printf("%" PRIu64 " %" PRIu64 " %" PRIu64 " %" PRIu64 " %.3f\n", totals.pairs.load(),
-         totals.bytes.load(), totals.crc64xor.load(), totals.file_bytes.load(), elapsed.count());
+  std::println("{} {} {} {} {:.3f}", totals.pairs.load(), totals.bytes.load(),
+               totals.crc64xor.load(), totals.file_bytes.load(), elapsed.count());
   return 0;
 }

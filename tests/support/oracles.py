@@ -70,39 +70,49 @@ def require_tool(name: str) -> Path:
     return Path(found)
 
 
+@cache
+def _compiler_version() -> bytes:
+    return subprocess.check_output(["g++", "--version"])
+
+
+def _require_header(header: str, package: str) -> None:
+    """Skip the test if the compiler does not find a library's header."""
+    probe = f"#if !__has_include(<{header}>)\nis_missing\n#endif\n"
+    if "is_missing" in subprocess.check_output(["g++", "-E", "-xc++", "-"], input=probe, text=True):
+        pytest.skip(f"{package} is not installed")
+
+
 def bench_tool(name: str) -> Path:
     """Return the path of refscan, or of a program in `oracle/`, built once for all test processes.
 
-    The cache is keyed by the source, so it never returns an old build, and an interrupted build
-    leaves nothing in it. Skip the test if the tool cannot be built.
+    The cache is keyed by the source, the command and the compiler, so it never returns an old
+    build, and an interrupted build leaves nothing in it. Skip the test without the compiler or the
+    libraries. Any other failure of the build fails the test.
     """
     is_ours = name == "refscan"
     folder = ROOT / "examples" / "benchmark" if is_ours else Path(__file__).with_name("oracle")
     for needed in ("make", "g++"):
         if shutil.which(needed) is None:
             pytest.skip(f"{name} cannot be built here: {needed} is not installed")
-    digest = hashlib.sha256((folder / f"{name}.cc").read_bytes())
+    source = folder / f"{name}.cc"
+    digest = hashlib.sha256(source.read_bytes() + _compiler_version())
+    digest.update((ROOT / "Makefile" if is_ours else Path(__file__)).read_bytes())
     out = Path(tempfile.gettempdir()) / f"bkctl-bench-{digest.hexdigest()[:16]}"
     out.mkdir(exist_ok=True)
     with (out / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (out / name).exists():
+            _require_header("rocksdb/version.h", "librocksdb-dev")
+            if is_ours:
+                _require_header("openssl/opensslv.h", "libssl-dev")
             with tempfile.TemporaryDirectory(dir=out) as fresh:
                 tool = Path(fresh) / name
-                command = [
-                    "g++",
-                    "-O1",
-                    "-std=c++17",
-                    "-o",
-                    tool,
-                    folder / f"{name}.cc",
-                    "-lrocksdb",
-                ]
+                command = ["g++", "-O1", "-std=c++23", "-o", tool, source, "-lrocksdb"]
                 if is_ours:
                     command = ["make", "-C", ROOT, f"BASELINE={tool}", tool]
                 made = subprocess.run(command, capture_output=True, text=True)
                 if made.returncode != 0:
-                    pytest.skip(f"{name} cannot be built here: {made.stderr.strip()[-200:]}")
+                    pytest.fail(f"{name} does not build:\n{made.stderr}")
                 tool.rename(out / name)
     return out / name
 
