@@ -5,7 +5,7 @@ import warnings
 
 from bkctl.codec.proto import backup_service_pb2 as bkctl_dot_codec_dot_proto_dot_backup__service__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class BackupStub(object):
+class BackupStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -41,7 +41,7 @@ class BackupStub(object):
                 _registered_method=True)
 
 
-class BackupServicer(object):
+class BackupServicer:
     """Missing associated documentation comment in .proto file."""
 
     def backup(self, request, context):
@@ -66,7 +66,7 @@ def add_BackupServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Backup(object):
+class Backup:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -5,7 +5,7 @@ import warnings
 
 from bkctl.codec.proto import debug_service_pb2 as bkctl_dot_codec_dot_proto_dot_debug__service__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class DebugStub(object):
+class DebugStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class DebugStub(object):
                 _registered_method=True)
 
 
-class DebugServicer(object):
+class DebugServicer:
     """Missing associated documentation comment in .proto file."""
 
     def RegionInfo(self, request, context):
@@ -130,7 +130,7 @@ def add_DebugServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Debug(object):
+class Debug:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -55,7 +55,7 @@ class DataKey(_message.Message):
     method: EncryptionMethod
     creation_time: int
     was_exposed: bool
-    def __init__(self, key: _Optional[bytes] = ..., method: _Optional[_Union[EncryptionMethod, str]] = ..., creation_time: _Optional[int] = ..., was_exposed: bool = ...) -> None: ...
+    def __init__(self, key: _Optional[bytes] = ..., method: _Optional[_Union[EncryptionMethod, str]] = ..., creation_time: _Optional[int] = ..., was_exposed: _Optional[bool] = ...) -> None: ...
 
 class KeyDictionary(_message.Message):
     __slots__ = ("keys", "current_key_id")

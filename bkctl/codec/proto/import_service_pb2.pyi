@@ -91,7 +91,7 @@ class S3Backend(_message.Message):
     secret_access_key: str
     force_path_style: bool
     session_token: str
-    def __init__(self, endpoint: _Optional[str] = ..., region: _Optional[str] = ..., bucket: _Optional[str] = ..., prefix: _Optional[str] = ..., storage_class: _Optional[str] = ..., access_key: _Optional[str] = ..., secret_access_key: _Optional[str] = ..., force_path_style: bool = ..., session_token: _Optional[str] = ...) -> None: ...
+    def __init__(self, endpoint: _Optional[str] = ..., region: _Optional[str] = ..., bucket: _Optional[str] = ..., prefix: _Optional[str] = ..., storage_class: _Optional[str] = ..., access_key: _Optional[str] = ..., secret_access_key: _Optional[str] = ..., force_path_style: _Optional[bool] = ..., session_token: _Optional[str] = ...) -> None: ...
 
 class GcsBackend(_message.Message):
     __slots__ = ("endpoint", "bucket", "prefix", "credentials_blob")
@@ -141,7 +141,7 @@ class DownloadRequest(_message.Message):
     cipher_info: CipherInfo
     storage_cache_id: str
     context: _kvrpcpb_pb2.Context
-    def __init__(self, sst: _Optional[_Union[_import_sstpb_pb2.SSTMeta, _Mapping]] = ..., name: _Optional[str] = ..., rewrite_rule: _Optional[_Union[RewriteRule, _Mapping]] = ..., storage_backend: _Optional[_Union[StorageBackend, _Mapping]] = ..., is_raw_kv: bool = ..., cipher_info: _Optional[_Union[CipherInfo, _Mapping]] = ..., storage_cache_id: _Optional[str] = ..., context: _Optional[_Union[_kvrpcpb_pb2.Context, _Mapping]] = ...) -> None: ...
+    def __init__(self, sst: _Optional[_Union[_import_sstpb_pb2.SSTMeta, _Mapping]] = ..., name: _Optional[str] = ..., rewrite_rule: _Optional[_Union[RewriteRule, _Mapping]] = ..., storage_backend: _Optional[_Union[StorageBackend, _Mapping]] = ..., is_raw_kv: _Optional[bool] = ..., cipher_info: _Optional[_Union[CipherInfo, _Mapping]] = ..., storage_cache_id: _Optional[str] = ..., context: _Optional[_Union[_kvrpcpb_pb2.Context, _Mapping]] = ...) -> None: ...
 
 class DownloadError(_message.Message):
     __slots__ = ("message", "store_error")
@@ -163,4 +163,4 @@ class DownloadResponse(_message.Message):
     error: DownloadError
     crc32: int
     length: int
-    def __init__(self, range: _Optional[_Union[_import_sstpb_pb2.Range, _Mapping]] = ..., is_empty: bool = ..., error: _Optional[_Union[DownloadError, _Mapping]] = ..., crc32: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
+    def __init__(self, range: _Optional[_Union[_import_sstpb_pb2.Range, _Mapping]] = ..., is_empty: _Optional[bool] = ..., error: _Optional[_Union[DownloadError, _Mapping]] = ..., crc32: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...

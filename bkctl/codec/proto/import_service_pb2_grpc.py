@@ -5,7 +5,7 @@ import warnings
 
 from bkctl.codec.proto import import_service_pb2 as bkctl_dot_codec_dot_proto_dot_import__service__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class ImportSSTStub(object):
+class ImportSSTStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -56,7 +56,7 @@ class ImportSSTStub(object):
                 _registered_method=True)
 
 
-class ImportSSTServicer(object):
+class ImportSSTServicer:
     """Missing associated documentation comment in .proto file."""
 
     def SwitchMode(self, request, context):
@@ -114,7 +114,7 @@ def add_ImportSSTServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ImportSST(object):
+class ImportSST:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

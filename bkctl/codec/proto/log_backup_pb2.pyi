@@ -69,7 +69,7 @@ class DataFileInfo(_message.Message):
     range_length: int
     compression_type: int
     encryption: FileEncryptionInfo
-    def __init__(self, sha256: _Optional[bytes] = ..., path: _Optional[str] = ..., number_of_entries: _Optional[int] = ..., min_ts: _Optional[int] = ..., max_ts: _Optional[int] = ..., resolved_ts: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., cf: _Optional[str] = ..., type: _Optional[int] = ..., is_meta: bool = ..., table_id: _Optional[int] = ..., length: _Optional[int] = ..., min_start_ts: _Optional[int] = ..., range_offset: _Optional[int] = ..., range_length: _Optional[int] = ..., compression_type: _Optional[int] = ..., encryption: _Optional[_Union[FileEncryptionInfo, _Mapping]] = ...) -> None: ...
+    def __init__(self, sha256: _Optional[bytes] = ..., path: _Optional[str] = ..., number_of_entries: _Optional[int] = ..., min_ts: _Optional[int] = ..., max_ts: _Optional[int] = ..., resolved_ts: _Optional[int] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., cf: _Optional[str] = ..., type: _Optional[int] = ..., is_meta: _Optional[bool] = ..., table_id: _Optional[int] = ..., length: _Optional[int] = ..., min_start_ts: _Optional[int] = ..., range_offset: _Optional[int] = ..., range_length: _Optional[int] = ..., compression_type: _Optional[int] = ..., encryption: _Optional[_Union[FileEncryptionInfo, _Mapping]] = ...) -> None: ...
 
 class FileEncryptionInfo(_message.Message):
     __slots__ = ("plain_text_data_key", "master_key_based", "method", "iv", "checksum")
@@ -121,7 +121,7 @@ class MetaEdit(_message.Message):
     delete_physical_files: _containers.RepeatedScalarFieldContainer[str]
     delete_logical_files: _containers.RepeatedCompositeFieldContainer[SpansOfFile]
     destruct_self: bool
-    def __init__(self, path: _Optional[str] = ..., delete_physical_files: _Optional[_Iterable[str]] = ..., delete_logical_files: _Optional[_Iterable[_Union[SpansOfFile, _Mapping]]] = ..., destruct_self: bool = ...) -> None: ...
+    def __init__(self, path: _Optional[str] = ..., delete_physical_files: _Optional[_Iterable[str]] = ..., delete_logical_files: _Optional[_Iterable[_Union[SpansOfFile, _Mapping]]] = ..., destruct_self: _Optional[bool] = ...) -> None: ...
 
 class SpansOfFile(_message.Message):
     __slots__ = ("path", "spans", "whole_file_length")
@@ -211,7 +211,7 @@ class IngestedSSTs(_message.Message):
     as_if_ts: int
     finished: bool
     backup_uuid: bytes
-    def __init__(self, rewritten_tables: _Optional[_Iterable[_Union[RewrittenTableID, _Mapping]]] = ..., as_if_ts: _Optional[int] = ..., finished: bool = ..., backup_uuid: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, rewritten_tables: _Optional[_Iterable[_Union[RewrittenTableID, _Mapping]]] = ..., as_if_ts: _Optional[int] = ..., finished: _Optional[bool] = ..., backup_uuid: _Optional[bytes] = ...) -> None: ...
 
 class RestoreBlocklist(_message.Message):
     __slots__ = ("end_ts", "table_ids", "checksum", "database_ids", "rewrite_ts", "start_ts")
@@ -250,7 +250,7 @@ class RestoredIds(_message.Message):
         id: RestoredIds.Pair
         partitions: _containers.RepeatedCompositeFieldContainer[RestoredIds.Pair]
         filtered_out: bool
-        def __init__(self, id: _Optional[_Union[RestoredIds.Pair, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[RestoredIds.Pair, _Mapping]]] = ..., filtered_out: bool = ...) -> None: ...
+        def __init__(self, id: _Optional[_Union[RestoredIds.Pair, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[RestoredIds.Pair, _Mapping]]] = ..., filtered_out: _Optional[bool] = ...) -> None: ...
     class Database(_message.Message):
         __slots__ = ("name", "tables", "filtered_out")
         NAME_FIELD_NUMBER: _ClassVar[int]
@@ -259,7 +259,7 @@ class RestoredIds(_message.Message):
         name: bytes
         tables: _containers.RepeatedCompositeFieldContainer[RestoredIds.Table]
         filtered_out: bool
-        def __init__(self, name: _Optional[bytes] = ..., tables: _Optional[_Iterable[_Union[RestoredIds.Table, _Mapping]]] = ..., filtered_out: bool = ...) -> None: ...
+        def __init__(self, name: _Optional[bytes] = ..., tables: _Optional[_Iterable[_Union[RestoredIds.Table, _Mapping]]] = ..., filtered_out: _Optional[bool] = ...) -> None: ...
     DATABASES_FIELD_NUMBER: _ClassVar[int]
     databases: _containers.RepeatedCompositeFieldContainer[RestoredIds.Database]
     def __init__(self, databases: _Optional[_Iterable[_Union[RestoredIds.Database, _Mapping]]] = ...) -> None: ...

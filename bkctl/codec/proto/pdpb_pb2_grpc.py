@@ -5,7 +5,7 @@ import warnings
 
 from bkctl.codec.proto import pdpb_pb2 as bkctl_dot_codec_dot_proto_dot_pdpb__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PDStub(object):
+class PDStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -86,7 +86,7 @@ class PDStub(object):
                 _registered_method=True)
 
 
-class PDServicer(object):
+class PDServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetMembers(self, request, context):
@@ -210,7 +210,7 @@ def add_PDServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PD(object):
+class PD:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -95,7 +95,7 @@ class DeleteRangeRequest(_message.Message):
     start_key: bytes
     end_key: bytes
     notify_only: bool
-    def __init__(self, cf: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., notify_only: bool = ...) -> None: ...
+    def __init__(self, cf: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., notify_only: _Optional[bool] = ...) -> None: ...
 
 class IngestSSTRequest(_message.Message):
     __slots__ = ("sst",)
@@ -141,7 +141,7 @@ class SplitRequest(_message.Message):
     new_region_id: int
     new_peer_ids: _containers.RepeatedScalarFieldContainer[int]
     right_derive: bool
-    def __init__(self, split_key: _Optional[bytes] = ..., new_region_id: _Optional[int] = ..., new_peer_ids: _Optional[_Iterable[int]] = ..., right_derive: bool = ...) -> None: ...
+    def __init__(self, split_key: _Optional[bytes] = ..., new_region_id: _Optional[int] = ..., new_peer_ids: _Optional[_Iterable[int]] = ..., right_derive: _Optional[bool] = ...) -> None: ...
 
 class BatchSplitRequest(_message.Message):
     __slots__ = ("requests", "right_derive")
@@ -149,7 +149,7 @@ class BatchSplitRequest(_message.Message):
     RIGHT_DERIVE_FIELD_NUMBER: _ClassVar[int]
     requests: _containers.RepeatedCompositeFieldContainer[SplitRequest]
     right_derive: bool
-    def __init__(self, requests: _Optional[_Iterable[_Union[SplitRequest, _Mapping]]] = ..., right_derive: bool = ...) -> None: ...
+    def __init__(self, requests: _Optional[_Iterable[_Union[SplitRequest, _Mapping]]] = ..., right_derive: _Optional[bool] = ...) -> None: ...
 
 class CompactLogRequest(_message.Message):
     __slots__ = ("compact_index", "compact_term")
@@ -197,7 +197,7 @@ class SwitchWitnessRequest(_message.Message):
     IS_WITNESS_FIELD_NUMBER: _ClassVar[int]
     peer_id: int
     is_witness: bool
-    def __init__(self, peer_id: _Optional[int] = ..., is_witness: bool = ...) -> None: ...
+    def __init__(self, peer_id: _Optional[int] = ..., is_witness: _Optional[bool] = ...) -> None: ...
 
 class BatchSwitchWitnessRequest(_message.Message):
     __slots__ = ("switch_witnesses",)

@@ -6,7 +6,7 @@ import warnings
 from bkctl.codec.proto import coprocessor_pb2 as bkctl_dot_codec_dot_proto_dot_coprocessor__pb2
 from bkctl.codec.proto import kvrpcpb_pb2 as bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -26,7 +26,7 @@ if _version_not_supported:
     )
 
 
-class TikvStub(object):
+class TikvStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -117,7 +117,7 @@ class TikvStub(object):
                 _registered_method=True)
 
 
-class TikvServicer(object):
+class TikvServicer:
     """Missing associated documentation comment in .proto file."""
 
     def KvGet(self, request, context):
@@ -307,7 +307,7 @@ def add_TikvServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Tikv(object):
+class Tikv:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
