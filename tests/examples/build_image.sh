@@ -1,6 +1,7 @@
 #!/bin/sh
 # Builds the image as its Dockerfile says, and keeps it as `bkctl` for test_image.py.
-# No registry is asked: the base is made of Debian's packages. It needs root, buildah and mmdebstrap.
+# No registry is asked, so the base is a stand-in under the same tag: the tag's Debian release with
+# Debian's own Python (3.13 in trixie), not the tag's. It needs root, buildah and mmdebstrap.
 set -eu
 cd "$(dirname "$0")/../.."
 export STORAGE_DRIVER=vfs BUILDAH_ISOLATION=chroot
