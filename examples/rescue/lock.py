@@ -14,7 +14,7 @@ from examples.rescue import pins
 HEADING = "# Written by `make single-file-lock`."
 USED = {
     *("python", "bzip2", "libexpat", "libffi", "libgcc", "liblzma"),
-    *("libsqlite", "libstdcxx", "libuuid", "libzlib", "openssl"),
+    *("libmpdec", "libsqlite", "libstdcxx", "libuuid", "libzlib", "openssl"),
 }
 """The conda packages to include. Python's other dependencies serve modules that are left out."""
 
@@ -30,7 +30,7 @@ def conda_packages(machine: str) -> list[str]:
     ]
     solving = rattler.solve(
         [pins.CHANNEL],
-        [f"python {pins.PYTHON}.* *_cpython", "libstdcxx"],
+        [f"python {pins.PYTHON}.* *_cp{pins.PYTHON.replace('.', '')}", "libstdcxx"],
         constraints=["icu <0"],  # select a build of SQLite without these 35 MB
         platforms=[pins.MACHINES[machine], "noarch"],
         virtual_packages=virtual,

@@ -7,7 +7,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 
-PYTHON = "3.12"
+PYTHON = "3.13"
 GLIBC_MINOR = 17
 """Only packages that run on this version of glibc 2 are selected."""
 MACHINES = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}

@@ -22,10 +22,10 @@ STDLIB = f"lib/python{pins.PYTHON}"
 SITE = f"{STDLIB}/site-packages"
 
 UNUSED_IN_STDLIB = (
-    *("config-*", "curses", "dbm", "ensurepip", "idlelib", "lib2to3", "pydoc_data"),
+    *("config-*", "curses", "dbm", "ensurepip", "idlelib", "pydoc_data"),
     *("test", "tkinter", "turtle*", "venv", "site-packages/*", "**/__pycache__"),
-    *(f"lib-dynload/{name}*" for name in ("_crypt", "_curses", "_dbm", "_tkinter")),
-    *(f"lib-dynload/{name}*" for name in ("nis", "readline", "_test", "_ctypes_test", "xx")),
+    *(f"lib-dynload/{name}*" for name in ("_curses", "_dbm", "_tkinter")),
+    *(f"lib-dynload/{name}*" for name in ("readline", "_test", "_ctypes_test", "xx")),
 )
 UNUSED_IN_WHEELS = (
     *("bin", ".lock", "*.dist-info/RECORD", "**/*.pyi", "**/*.pyx", "**/*.pxd", "**/*.pxi"),
