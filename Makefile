@@ -12,9 +12,18 @@ GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 .PHONY: release-check upstream lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture single-file single-file-lock proto clean
 .DEFAULT_GOAL := check
 
+IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info[:2] not in [(3, 13), (3, 14)])' 2>/dev/null
+NEED_PYTHON = $(PYTHON) $(IS_SUPPORTED) || \
+	{ echo "bkctl needs Python 3.14 or 3.13, but $(PYTHON) is missing or another version." \
+		"Install it (see docs/install.md), or name it with PYTHON=PATH." >&2; exit 1; }
+
+# This also replaces an environment that has an unsupported Python.
+NEW_VENV = $(BIN)/python $(IS_SUPPORTED) || \
+	{ $(NEED_PYTHON); $(PYTHON) -m venv $$(test ! -e $(VENV)/pyvenv.cfg || echo --clear) $(VENV); }
+
 # The tests import a small part of the libraries, which is compiled then.
 $(STAMP): pyproject.toml requirements.lock
-	test -e $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@$(NEW_VENV)
 	$(BIN)/pip install --quiet --constraint requirements.lock uv
 	$(BIN)/python -m $(INSTALLER) install --quiet --no-compile --requirement requirements.lock
 	$(BIN)/python -m $(INSTALLER) install --quiet --no-deps --no-build-isolation --editable .
@@ -23,7 +32,7 @@ $(STAMP): pyproject.toml requirements.lock
 
 # The demo needs none of the development tools.
 $(VENV)/.demo: pyproject.toml requirements.lock
-	test -e $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	@$(NEW_VENV)
 	$(BIN)/pip install --quiet --no-compile --constraint requirements.lock --editable '.[export]'
 	touch $@
 
@@ -36,11 +45,14 @@ gcs-emulator: $(GCS_EMULATOR)  ## build the Google Cloud Storage emulator for te
 $(GCS_EMULATOR):
 	GOBIN="$(@D)" go install github.com/fsouza/fake-gcs-server@v1.56.1
 
-azurite: $(AZURITE)/node_modules/.bin/azurite-blob  ## install the Azure Blob Storage emulator for tests
+AZURITE_VERSION := 3.38.0
 
-$(AZURITE)/node_modules/.bin/azurite-blob:
+azurite: $(AZURITE)/.$(AZURITE_VERSION)  ## install the Azure Blob Storage emulator for tests; needs Node.js 22 or later
+
+$(AZURITE)/.$(AZURITE_VERSION):
 	npm install --silent --no-audit --no-fund --no-save --ignore-scripts \
-		--prefix "$(AZURITE)" azurite@3.35.0
+		--prefix "$(AZURITE)" azurite@$(AZURITE_VERSION)
+	touch $@
 
 demo: $(VENV)/.demo  ## take a nightly backup, rescue a damaged cluster and undo an accident
 	PATH="$(CURDIR)/$(BIN):$$PATH" sh examples/demo.sh
@@ -161,8 +173,11 @@ MACHINE ?= x86_64
 LEVEL ?= 6
 SINGLE_FILE_VENV := .single-file-venv
 
+# Any python3 from 3.13 on will do. It starts outside the project, where pyenv does not insist on .python-version.
 $(SINGLE_FILE_VENV)/.installed: examples/rescue/tools.txt
-	python3 -m venv $(SINGLE_FILE_VENV)
+	@cd / && python3 -c 'import sys; sys.exit(sys.version_info < (3, 13))' || \
+		{ echo "Building the single file needs Python 3.13 or later as python3." >&2; exit 1; }
+	cd / && python3 -m venv --clear "$(abspath $(SINGLE_FILE_VENV))"
 	$(SINGLE_FILE_VENV)/bin/pip install --quiet --no-compile --requirement $<
 	touch $@
 
@@ -180,13 +195,15 @@ release-check: $(STAMP)  ## run all checks of a release (many hours); continues 
 single-file-lock: $(SINGLE_FILE_VENV)/.installed  ## pin the newest packages for the single file
 	$(SINGLE_FILE_VENV)/bin/python -m examples.rescue.lock
 
-# Generated code supports the protobuf runtime of its own major version and of the next one.
+# Generated code refuses a protobuf or grpcio that is older than its generator, so the lower bounds
+# in pyproject.toml must follow grpcio-tools.
 PROTO_VENV := .proto-venv
 GRPC_PROTOS := $(addprefix bkctl/codec/proto/,pdpb.proto tikvpb.proto import_service.proto backup_service.proto debug_service.proto etcd.proto)
 
 proto:  ## generate the protobuf code again after a change in bkctl/codec/proto
+	@$(NEED_PYTHON)
 	$(PYTHON) -m venv $(PROTO_VENV)
-	$(PROTO_VENV)/bin/pip install --quiet 'grpcio-tools==1.76.0' 'mypy-protobuf==5.1.0'
+	$(PROTO_VENV)/bin/pip install --quiet 'grpcio-tools==1.86.1' 'mypy-protobuf==5.1.0'
 	$(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. bkctl/codec/proto/*.proto
 	PATH="$(CURDIR)/$(PROTO_VENV)/bin:$$PATH" $(PROTO_VENV)/bin/python -m grpc_tools.protoc -I. \
 		--grpc_python_out=. --mypy_grpc_out=only_sync:. $(GRPC_PROTOS)
