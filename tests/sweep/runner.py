@@ -17,9 +17,10 @@ from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.pidfd import pidfd_open
+
 HANG, HOOK_RAN = "hang", "the hook has run"
 _HANG_SECONDS = 100
-_SYS_PIDFD_OPEN = 434
 _REMOTE = "clients", "gcs", "_grpc", "cluster", "restore.tidb", "overwrite", "to_tidb", "cloud"
 _UNUSED = "bench", "remote", "history", "doctor", "s3", "azure", "arrow", "relay"
 
@@ -84,7 +85,7 @@ def run_bkctl(command, fault=None):
     sys.stdout.flush()
     if not (pid := os.fork()):
         _become_bkctl(command, said, fault and {**fault, "log": log})
-    ended = _pidfd_open(pid)
+    ended = pidfd_open(pid)
     hangs = not wait_ready([ended], _HANG_SECONDS)
     os.close(ended)
     with contextlib.suppress(ProcessLookupError):
@@ -92,14 +93,6 @@ def run_bkctl(command, fault=None):
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     calls = [line.split("\t") for line in log.read_text(errors="replace").splitlines()]
     return Run(HANG if hangs else code, said.read_text(errors="replace"), calls)
-
-
-def _pidfd_open(pid):
-    """Return a process's descriptor. conda-forge builds Python without `os.pidfd_open`."""
-    fd = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
-    if fd < 0:
-        raise OSError(ctypes.get_errno(), "pidfd_open failed")
-    return fd
 
 
 def _become_bkctl(command, said, fault):

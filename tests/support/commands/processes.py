@@ -9,6 +9,8 @@ import time
 from multiprocessing.connection import wait as wait_ready
 from pathlib import Path
 
+from tests.support.pidfd import pidfd_open
+
 END_TS = 440000000001000000
 
 
@@ -48,6 +50,6 @@ def let_run(process: subprocess.Popen[str], seconds: float) -> None:
 
 def await_end(pid: int, seconds: float) -> None:
     """Wait up to `seconds` for a process to exit, without reaping it."""
-    process = os.pidfd_open(pid)
+    process = pidfd_open(pid)
     wait_ready([process], seconds)
     os.close(process)

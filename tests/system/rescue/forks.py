@@ -23,6 +23,7 @@ from msgspec import Struct
 import bkctl
 from bkctl import __main__ as program
 from bkctl.process import processes
+from tests.support.pidfd import pidfd_open
 
 TIMEOUT = 120.0
 """The seconds after which a command counts as hung."""
@@ -145,7 +146,7 @@ def run_captured(
     for path in outputs:
         path.write_bytes(b"")
     child = fork(run)
-    ended = os.pidfd_open(child)
+    ended = pidfd_open(child)
     try:
         has_ended = bool(wait_ready([ended], timeout))
     finally:
