@@ -25,6 +25,7 @@ def serving(password="", files=None, *, requires_certificate=False):
     context = None
     if files is not None:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=files.ca)
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in TiDB
         context.load_cert_chain(files.cert, files.key)
         context.verify_mode = ssl.CERT_REQUIRED if requires_certificate else ssl.CERT_NONE
     return SqlServer(lambda sql: [[1]] if sql == "SELECT 1" else [], password, context)

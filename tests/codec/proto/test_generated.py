@@ -1,4 +1,4 @@
-"""Test the code generated from the .proto files, which supports two major protobuf versions."""
+"""Test the code generated from the .proto files."""
 
 from __future__ import annotations
 
@@ -11,15 +11,19 @@ import bkctl.codec.proto
 from bkctl.codec.proto import encryptionpb_pb2, raft_serverpb_pb2
 from bkctl.codec.proto.strict import has_unknown_fields, parse
 from bkctl.errors import CorruptionError
+from tests.support.oracles import ROOT
 
 FOLDER = Path(bkctl.codec.proto.__file__).parent
 
 
 @pytest.mark.parametrize("source", sorted(FOLDER.glob("*.proto")), ids=lambda path: path.stem)
-def test_code_is_generated_for_protobuf_6_and_7(source: Path) -> None:
+def test_code_is_generated_for_the_oldest_supported_protobuf(source: Path) -> None:
     code = source.with_name(f"{source.stem}_pb2.py").read_text()
-    # What a major version's generator makes runs with that version and the next.
-    assert re.search(r"^# Protobuf Python Version: 6\.", code, re.MULTILINE)
+    [made] = re.findall(r"^# Protobuf Python Version: (\d+)\.(\d+)", code, re.MULTILINE)
+    [oldest] = re.findall(r'"protobuf>=(\d+)\.(\d+)', (ROOT / "pyproject.toml").read_text())
+    # A runtime refuses code from a newer generator.
+    assert made[0] == oldest[0]
+    assert int(made[1]) <= int(oldest[1])
 
 
 def test_a_message_with_maps_and_unknown_fields_is_read() -> None:
