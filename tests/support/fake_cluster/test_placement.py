@@ -93,6 +93,7 @@ def test_serves_by_tls_whoever_shows_a_certificate(tmp_path: Path) -> None:
             request = pdpb_pb2.GetAllStoresRequest(header=_HEADER)
             (store,) = PDStub(channel).GetAllStores(request).stores
         context = ssl.create_default_context(cafile=str(tls.ca))
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # as in bkctl
         context.load_cert_chain(tls.cert, tls.key)
         url = f"https://{cluster.pd_address}/pd/api/v1/version"
         with urllib.request.urlopen(url, context=context) as answer:

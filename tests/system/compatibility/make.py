@@ -13,7 +13,8 @@ BKCTL is the program of that release; NAME.tar.zst, beside this file, then holds
     pairs        of the raw store: first, and second where the release could
     unfinished   first and second, and runs that ended half-way
 
-The machine's host name and directory names are removed.
+The machine's host name and directory names are removed. An encrypted backup's report is
+authenticated and stays as it is, so record under a neutral host name (`unshare --uts`).
 """
 
 from __future__ import annotations
@@ -202,6 +203,8 @@ def make_repositories(release: Release, folder: Path) -> None:
 def pack(folder: Path, target: Path) -> None:
     """Archive `folder` as `target`, without host names, paths and other traces of this machine."""
     for note in (*folder.rglob("backup.lock"), *folder.rglob("report.json")):
+        if '"sealed"' in note.read_text():
+            continue
         text = note.read_text().replace(str(folder), "").replace(socket.gethostname(), "host")
         for name in ("head_sha256", "sha256"):
             before, field, rest = text.partition(f'  "{name}":"')

@@ -87,11 +87,17 @@ def finished_files(backup: Path) -> set[str]:
 def test_an_interrupted_backup_is_resumed(
     name: str, end: str, more: tuple[str, ...], stored: Stored, unfinished: Path, fresh: Fresh
 ) -> None:
-    finished = finished_files(unfinished / name)
+    # Newer releases encrypt and authenticate an encrypted backup's checkpoints.
+    is_sealed = not all(e.read_bytes().isascii() for e in unfinished.glob(f"{name}/checkpoint/*"))
+    stored_files = {path.name for path in (unfinished / name).glob("*.sst")}
+    finished = stored_files if is_sealed else finished_files(unfinished / name)
     done = stored.backup(unfinished, name, end, "--resume", *more)
     assert done.code == 0, done.stderr
     assert finished
-    if more == CIPHER:  # Its checkpoints are not authenticated, so their ranges are read again.
+    if is_sealed:
+        assert done.document["resumed"] > 0
+        assert finished & {path.name for path in (unfinished / name).iterdir()}
+    elif more == CIPHER:  # Its checkpoints are not authenticated, so their ranges are read again.
         assert done.document["resumed"] == 0
         assert finished.isdisjoint(path.name for path in (unfinished / name).iterdir())
     else:
