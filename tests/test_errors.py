@@ -13,8 +13,8 @@ ROOT = Path(__file__).parents[1]
 
 
 def test_the_remedy_uses_the_interpreter_of_bkctl():
-    command = str(missing_library("bkctl export", "pyarrow>=19")).partition("Run: ")[2]
-    assert shlex.split(command) == [sys.executable, "-m", "pip", "install", "pyarrow>=19"]
+    command = str(missing_library("bkctl export", "pyarrow>=20.0")).partition("Run: ")[2]
+    assert shlex.split(command) == [sys.executable, "-m", "pip", "install", "pyarrow>=20.0"]
 
 
 def test_remedies_name_declared_requirements_and_never_bkctl_itself():

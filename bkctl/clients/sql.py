@@ -100,7 +100,7 @@ class SqlClient:
         try:
             import pymysql
         except ImportError:
-            raise missing_library("connecting to TiDB", "pymysql>=1.1") from None
+            raise missing_library("connecting to TiDB", "pymysql>=1.2") from None
         from bkctl.clients.sql_login import log_in
 
         server = self.server

@@ -82,9 +82,9 @@ _NEAR = 0.75
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,221}")
 
 _LIBRARIES = {
-    "gcs": ("google-cloud-storage>=3.0",),
-    "s3": ("botocore>=1.40",),
-    "azblob": ("azure-storage-blob>=12.24", "azure-identity>=1.19"),
+    "gcs": ("google-cloud-storage>=3.18",),
+    "s3": ("botocore>=1.45",),
+    "azblob": ("azure-storage-blob>=12.31", "azure-identity>=1.27"),
 }
 """The client libraries of each cloud storage."""
 

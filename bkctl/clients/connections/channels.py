@@ -43,7 +43,7 @@ class Channels:
         try:
             import grpc  # noqa: F401
         except ImportError:
-            raise missing_library("connecting to PD and TiKV", "grpcio>=1.76") from None
+            raise missing_library("connecting to PD and TiKV", "grpcio>=1.86.1") from None
 
     def __init__(self, tls: Tls | None = None) -> None:
         """Create an empty set of gRPC channels that use the TLS settings `tls`.

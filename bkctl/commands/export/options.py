@@ -270,7 +270,7 @@ class ExportOptions(OptionGroup, frozen=True):
         try:
             import pyarrow  # noqa: F401 - what all of it is made with
         except ImportError:
-            raise missing_library("bkctl export", "pyarrow>=19") from None
+            raise missing_library("bkctl export", "pyarrow>=20.0") from None
         from bkctl.export.formats.time_zone import time_zone_converter
         from bkctl.export.model.raw_kv import ExportKeyFormat
         from bkctl.export.model.request import ExportRequest

@@ -194,7 +194,7 @@ def _check_format(text: str | None, to: str | None, *, as_json: bool) -> ChangeF
         try:
             import pyarrow  # noqa: F401 - the file writers need it
         except ImportError:
-            raise missing_library("writing changes as files or CSV", "pyarrow>=19") from None
+            raise missing_library("writing changes as files or CSV", "pyarrow>=20.0") from None
     return chosen
 
 

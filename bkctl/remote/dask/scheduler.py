@@ -293,7 +293,7 @@ def import_dask(feature: str, *, has_web_pages: bool = True) -> Any:
         dask.config.set({"logging.distributed": "critical"})
         import distributed
     except ImportError:
-        raise missing_library(feature, "distributed>=2024.8") from None
+        raise missing_library(feature, "distributed>=2027.1") from None
     for name in ("distributed", "tornado.application", "asyncio"):
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
     warnings.filterwarnings("ignore", module="distributed")

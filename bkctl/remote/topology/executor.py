@@ -225,7 +225,7 @@ def topology_executor(
         from bkctl.remote.topology.deployment import DeploymentRequest, deployed
         from bkctl.remote.topology.ssh import SshClient
     except ImportError:
-        raise missing_library("--topology", "asyncssh>=2.19") from None
+        raise missing_library("--topology", "asyncssh>=2.26") from None
     hosts = cluster.topology.hosts
     storages = [each for each in (storage, other_storage) if each is not None]
     schemes = sorted({each.scheme for each in storages})

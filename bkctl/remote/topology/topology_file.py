@@ -177,7 +177,7 @@ def _load(path: Path) -> object:
     try:
         from bkctl.remote.topology.bounded_yaml import InvalidYamlError, parse_yaml
     except ImportError:
-        raise missing_library("--topology", "pyyaml>=6") from None
+        raise missing_library("--topology", "pyyaml>=6.0") from None
     try:
         return parse_yaml(decode_text(read_small(path, _MAX_BYTES)))
     except OSError as e:
