@@ -136,8 +136,8 @@ def test_a_killed_cluster(user):
     user.cluster.kill()
     try:
         rescued = rescue(user)
-        (mail,) = user.follow("Schedule it").splitlines()
-        assert "PD does not answer" in mail
+        # Stopped stores need no PD, so their backup is complete and has no warning.
+        assert user.follow("Schedule it") == ""
     finally:
         user.cluster.start()
     assert_rescued(user.cluster, *rescued)
