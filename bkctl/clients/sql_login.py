@@ -1,4 +1,4 @@
-"""Log in to a TiDB server in the same way with every supported version of PyMySQL."""
+"""Log in to a TiDB server with PyMySQL."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _LAST_OF_LATIN_1 = "\xff"
 
 
 class _TlsConnection(pymysql.Connection):
-    """A connection that requires TLS. PyMySQL 1.1 would otherwise fall back to plaintext."""
+    """A connection that names the TLS options if the server does not offer TLS."""
 
     server_capabilities: int
 
