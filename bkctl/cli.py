@@ -44,10 +44,11 @@ from bkctl.commands.framework.repeated_options import check_repeated_options, va
 from bkctl.commands.framework.unused_options import warn_of_dependent_options
 from bkctl.commands.options.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
+from bkctl.commands.runtime.advice import naming_commands
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
-from bkctl.commands.runtime.read_gate import ending_as_admitted
 from bkctl.commands.runtime.remedies import PARAMS, with_remedy
-from bkctl.commands.runtime.store_groups import naming_commands
+from bkctl.commands.runtime.store_groups import advising_groups
+from bkctl.commands.runtime.verdict import ending_as_admitted
 from bkctl.errors import BkctlError, UsageError
 from bkctl.process import interrupts, phases, streams
 from bkctl.process.bugs import WorkerBugError
@@ -335,7 +336,7 @@ class BkctlCommand(TyperCommand):
         if (at := ctx.params.get("at")) is not None:
             explain_point("--at", at)
             ctx.params["at"] = int(at)  # msgspec does not encode subclasses of int
-        with naming_commands(ctx), ending_as_admitted():
+        with naming_commands(ctx), advising_groups(ctx), ending_as_admitted():
             if ctx.params.get("progress") == "none":
                 return super().invoke(ctx)
             with phases.reporting(partial(log.info, "phase"), phases.PERIOD_SECONDS):

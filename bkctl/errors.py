@@ -10,10 +10,24 @@ from __future__ import annotations
 
 import shlex
 import sys
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, Self
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
     from pathlib import Path
+
+
+class Advice(NamedTuple):
+    """A command for the user to run, which the command line prints as "`purpose`, run: ...".
+
+    It is the running command, or the other `command`, with those options that the user has typed
+    and that it accepts. `values` changes them, by parameter name: a list is added to the typed
+    values, a tuple replaces them, and None removes the option.
+    """
+
+    purpose: str
+    values: Mapping[str, object]
+    command: str | None = None
 
 
 class BkctlError(Exception):
@@ -23,6 +37,13 @@ class BkctlError(Exception):
     kind: ClassVar[str] = "other"
     raw_key: bytes | None = None
     """The user key that the error concerns, if it affects only the records of one key."""
+    advice: tuple[Advice, ...] = ()
+    """The commands that get further. An error that is raised `from` this one inherits them."""
+
+    def advising(self, *advice: Advice) -> Self:
+        """Add `advice`, and return this error."""
+        self.advice += advice
+        return self
 
 
 class UsageError(BkctlError):

@@ -19,7 +19,7 @@ from bkctl.backup.state import BackupSetup
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process.events import DoneRange, JobRange, Listener, Routine
+from bkctl.process.events import DoneRange, JobRange, Listener
 from bkctl.process.phases import phase
 from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.backup_dir.report import Report
@@ -30,6 +30,7 @@ from bkctl.repository.catalog.summary import join_rules
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.results import LOCKED
 from bkctl.storage.base import Storage
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.clients.pacing import StoreLoads
@@ -57,7 +58,7 @@ class Confirmer:
         self,
         request: BackupRequest,
         is_cancelled: Callable[[], bool],
-        notify: Callable[[str], None],
+        notify: Notify,
     ) -> None:
         self.request, self._is_cancelled, self._notify = request, is_cancelled, notify
         self._was_importing = False
@@ -172,7 +173,7 @@ class Confirmer:
             self._notify(describe_unsampled(found.sample_failure))
         elif why := found.sample_failure or found.reason:
             what = "some keys were" if found.share else "the backup was"
-            self._notify(Routine(f"{what} not compared with TiKV: {why}"))
+            self._notify(routine(f"{what} not compared with TiKV: {why}"))
         return replace(
             report, confirmation=found, seconds=round(time.time() - report.started_at, 3)
         )

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,9 +16,10 @@ from bkctl.process.files.ownership import resolve_links
 from bkctl.process.files.reads import exists
 from bkctl.process.files.replacing import replace_file
 from bkctl.process.folders import state_directory
+from bkctl.verdict.notice import Notify
 
 
-def check_destination(request: BackupRequest, notify: Callable[[str], None]) -> None:
+def check_destination(request: BackupRequest, notify: Notify) -> None:
     """Warn if the repository's directory has vanished or is no longer on the same mount."""
     if request.storage.scheme != "local":
         return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from bkctl.backup.request import BackupRequest
@@ -25,6 +24,7 @@ from bkctl.source.model.base import BaseBackup
 from bkctl.source.stores import StoreSource
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -58,7 +58,7 @@ def check_not_outvoted(
     storage: Storage,
     ident: StoreIdent,
     keys: KeySet,
-    notify: Callable[[str], None],
+    notify: Notify,
     *,
     is_last_resort: bool = False,
 ) -> None:
@@ -82,9 +82,7 @@ def check_not_outvoted(
     notify(message)
 
 
-def replica_findings(
-    storage: Storage, cluster_id: int, notify: Callable[[str], None]
-) -> tuple[OpenFinding, ...]:
+def replica_findings(storage: Storage, cluster_id: int, notify: Notify) -> tuple[OpenFinding, ...]:
     """Return the differences between a cluster's replicas that earlier comparisons have found."""
     try:
         return CheckRecords(storage).findings(replicas_subject(cluster_id))
@@ -101,7 +99,7 @@ def record_base_damage(
     base: BaseBackup,
     cipher: Cipher | None,
     message: str,
-    notify: Callable[[str], None],
+    notify: Notify,
 ) -> None:
     """Warn of the corrupt file of a base backup that `message` names, and record the finding."""
     notify(

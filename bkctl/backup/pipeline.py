@@ -43,7 +43,7 @@ from bkctl.backup.state import BackupSetup, Claimed
 from bkctl.codec.tso import format_ts
 from bkctl.errors import GcPassedError, RepositoryLockedError
 from bkctl.keys import KeyRange
-from bkctl.process.events import Listener, Listeners, Routine
+from bkctl.process.events import Listener, Listeners
 from bkctl.process.folders import refuse_work_dir_in
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.repository.backup_dir.checkpoint import remove_checkpoints
@@ -72,6 +72,7 @@ from bkctl.source.workers import Executor, backup_workers
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.storage.counted import counted_storage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+from bkctl.verdict.notice import Notify, routine
 
 SUFFIX = "-partial"
 """The name suffix of a backup from which keys are missing because of corruption."""
@@ -117,7 +118,7 @@ def take_backup(
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
     executor: Executor | None = None,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
 ) -> Report:
     """Run a backup on `executor`, publish it if all ranges succeed, and return its report.
 
@@ -205,7 +206,7 @@ def store_lock(
     storage: Storage,
     store: tuple[int, int],
     wait: float,
-    notify: Callable[[str], None],
+    notify: Notify,
     is_cancelled: Callable[[], bool] = lambda: False,
 ) -> Iterator[RepositoryLock]:
     """Hold the lock for backups of a cluster ID and store ID, which a refusal also has."""
@@ -311,7 +312,7 @@ def _check_resumed(
         raise GcPassedError(
             f"{problem}; for a new backup, remove --resume and specify a different --name"
         )
-    source.context.notify(Routine(f"{problem}, so a new backup is taken"))
+    source.context.notify(routine(f"{problem}, so a new backup is taken"))
     return None
 
 
@@ -379,7 +380,7 @@ def publish(
     scanned: ScannedBackup,
     report: Report,
     repository: LockedRepository,
-    notify: Callable[[str], None],
+    notify: Notify,
 ) -> Report:
     """Write and return the backup's report, and publish the backup if all ranges have succeeded."""
     setup, claimed, result = scanned.plan.setup, scanned.directory, scanned.result
@@ -446,9 +447,7 @@ def _scan_again_as_partial(failed: ScannedBackup, context: RunContext) -> Scanne
     )
 
 
-def _with_confirmed_time(
-    setup: BackupSetup, result: RunResult, notify: Callable[[str], None]
-) -> BackupSetup:
+def _with_confirmed_time(setup: BackupSetup, result: RunResult, notify: Notify) -> BackupSetup:
     """Return `setup` with evidence that the cluster's time has passed the end timestamp.
 
     The recovery point needs that evidence. If neither a base backup nor the scanned commits give

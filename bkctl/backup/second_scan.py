@@ -11,7 +11,7 @@ from bkctl.backup.publish.report import with_statistics
 from bkctl.backup.state import BackupSetup
 from bkctl.errors import BkctlError
 from bkctl.keys import NO_KEYS, KeySet
-from bkctl.process.events import Listener, OperationCounts, Routine
+from bkctl.process.events import Listener, OperationCounts
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import taken_in_full
@@ -21,6 +21,7 @@ from bkctl.source.model.context import ReadPlan, RunContext
 from bkctl.source.recovery_point import with_recovery_points
 from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource, opened_stores
+from bkctl.verdict.notice import routine
 
 
 class SecondScan(Struct):
@@ -41,11 +42,11 @@ class SecondScan(Struct):
         keys &= KeySet.of(each.keys for each in covered)
         if not keys:
             return None
-        notify(Routine("some keys differ from TiKV's checksums; scanning them again"))
+        notify(routine("some keys differ from TiKV's checksums; scanning them again"))
         try:
             second = self._scan(keys)
         except BkctlError as e:
-            notify(Routine(f"the second scan has failed: {e}"))
+            notify(routine(f"the second scan has failed: {e}"))
             return None
         first.files = [*(e for e in first.files if not keys.meets(e.keys)), *second.files]
         locks = (each for each in first.decided_locks if each.key not in keys or each.count > 1)

@@ -22,8 +22,8 @@ from bkctl.codec.proto import kvrpcpb_pb2, metapb_pb2
 from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process.deadline import ELECTION_SECONDS
-from bkctl.process.events import Routine
 from bkctl.security import Tls
+from bkctl.verdict.notice import Notify, routine
 
 _PD_SECONDS = ELECTION_SECONDS
 _TRY_SECONDS = 3.0
@@ -50,7 +50,7 @@ class SettledTso(Struct, frozen=True):
 def take_settled_tso(
     endpoints: str,
     tls: Tls | None,
-    notify: Callable[[str], None],
+    notify: Notify,
     *,
     not_before: int = 0,
     may_be_past: bool = False,
@@ -84,9 +84,7 @@ def take_settled_tso(
         return None
 
 
-def _settle(
-    pd: PdClient, ts: int, fetch_states: Callable[[], StoreStates], notify: Callable[[str], None]
-) -> None:
+def _settle(pd: PdClient, ts: int, fetch_states: Callable[[], StoreStates], notify: Notify) -> None:
     # A store that is being removed (Offline) can still lead Regions.
     left = stores = [store for store in pd.stores() if not store.is_tiflash]
     pause, is_announced, is_examined = _FIRST_PAUSE, False, False
@@ -116,7 +114,7 @@ def _settle(
                     f"waiting up to {physical_ms(IN_FLIGHT) // 1000} s for commits that may be in "
                     f"flight on store {store.id} at {store.address}: {problems[store]}"
                 )
-                notify(Routine(message) if problems[store] == _WRITING else message)
+                notify(routine(message) if problems[store] == _WRITING else message)
             pd.wait(pause)
             pause = min(pause * 2, _LONGEST_PAUSE)
 

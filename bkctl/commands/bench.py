@@ -15,9 +15,9 @@ from bkctl.commands.options.raw_kv import Raw
 from bkctl.commands.options.region_map import RegionMapFrom
 from bkctl.commands.options.time_range import Window
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.process.files.access import users_own_files
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from bkctl.bench.progress import SilentWatcher
@@ -275,7 +275,7 @@ def _named_stores(values: Sequence[Path]) -> dict[str, Path]:
 def _watcher(mode: str) -> SilentWatcher:
     from bkctl.bench.progress import make_watcher
 
-    return make_watcher(mode, sys.stderr, lambda note: options.notify(Routine(note)))
+    return make_watcher(mode, sys.stderr, lambda note: options.notify(routine(note)))
 
 
 def _check_writable(path: Path | None) -> None:

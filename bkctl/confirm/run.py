@@ -38,13 +38,13 @@ from bkctl.confirm.sample import Sample
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
 from bkctl.process import idle, phases
-from bkctl.process.events import Routine
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.read.base_chain import BaseChain
 from bkctl.storage.base import Storage
 from bkctl.storage.metrics import Metrics, MetricsStorage
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -89,7 +89,7 @@ class ConfirmRequest(Struct, frozen=True, kw_only=True):
     was_importing: bool
     scan_again: Callable[[KeySet], tuple[Draft, KeySet] | None]
     note_corruption: Callable[[str], None]
-    notify: Callable[[str], None]
+    notify: Notify
 
 
 def confirm(draft: Draft, request: ConfirmRequest) -> Confirmation:
@@ -416,7 +416,7 @@ class _Run:
             f"{message}. Unless an import was running, earlier backups may be wrong there; "
             "run bkctl doctor on the cluster, and report a bug in bkctl if it finds nothing"
             if is_fault
-            else Routine(f"{message}; an import was running")
+            else routine(f"{message}; an import was running")
         )
 
     def _describe(self, pieces: list[Piece]) -> str:

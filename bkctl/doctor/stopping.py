@@ -9,7 +9,6 @@ A store that hangs looks like one that runs, so only PD can tell whether such a 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,6 +17,7 @@ from bkctl.clients.health.outage import Outage, fetch_outage, find_silent_stores
 from bkctl.clients.pd_http.store_states import fetch_store_states
 from bkctl.doctor.diagnosis import Diagnosis
 from bkctl.security import Tls
+from bkctl.verdict.notice import Notify
 
 _STABLE_SECONDS = 300
 # PD reports a store as up for 20 seconds after its last heartbeat.
@@ -56,7 +56,7 @@ class Stopping(Struct, frozen=True):
 class ClusterWatch:
     """Looks at the cluster of `pd` before and after the diagnosis; only at the stores if None."""
 
-    def __init__(self, pd: str | None, tls: Tls | None, notify: Callable[[str], None]) -> None:
+    def __init__(self, pd: str | None, tls: Tls | None, notify: Notify) -> None:
         """Take the first look, and tell `notify` of an outage, since a diagnosis takes long."""
         self._pd, self._tls, self._began_at = pd, tls, time.monotonic()
         self._started_at = None if pd is None else fetch_store_states(pd, tls).started_at

@@ -37,7 +37,6 @@ from bkctl.source.outcome import (
     end_after_later_commits,
     is_refused,
     outcome_of,
-    published_exit_code,
     refusal_outcome,
 )
 from bkctl.source.planning_steps import has_table_keys, may_have_schemas_in, outage_of_stores
@@ -47,6 +46,7 @@ from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
+from bkctl.verdict.decision import finished_code
 from bkctl.verify.rows.report import RowReport
 from bkctl.verify.rows.stores import FirstPass, lacks_schemas
 
@@ -140,8 +140,8 @@ class Trial(Struct):
     @property
     def exit_code(self) -> int:
         """The exit code of `bkctl backup`, provided that it is published."""
-        return published_exit_code(
-            is_damaged=bool(self.lost or self.uncertain),
+        return finished_code(
+            is_partial=bool(self.lost or self.uncertain),
             has_minority=self.outcome is not None and bool(self.outcome.minority),
         )
 

@@ -30,7 +30,7 @@ from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
 from bkctl.export.sources.source import Contents
 from bkctl.export.sources.task import RowExporter
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process.events import Listener, Routine
+from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import started_pool
 from bkctl.regions.plan import BackupRange
@@ -49,6 +49,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of
 from bkctl.tidb.values.decode_column import INTEGER_TYPES, MOMENTS
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
+from bkctl.verdict.notice import Notify, routine
 
 _NUMBER = re.compile(r"\.(\d{9})(?:\d{4,})?\.\w+(?:\.\w+)?$")
 _DAMAGED_FILE = f"{DAMAGED}.txt"
@@ -97,7 +98,7 @@ def export(
     executor: Executor,
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
     hosts: BackupHosts | None = None,
 ) -> ExportReport:
     """Export tables to files in the directory `destination`, and return a report of the outcome.
@@ -199,7 +200,7 @@ class _ExportRun:
         self.tables = contents.tables
 
     def run_until_types_fit(
-        self, executor: Executor, notify: Callable[[str], None]
+        self, executor: Executor, notify: Notify
     ) -> tuple[RunResult, list[BackupFile]]:
         """Export all key ranges, repeating any table whose values did not fit their Parquet types.
 
@@ -216,7 +217,7 @@ class _ExportRun:
             for table_id, columns in found.items():
                 wide[table_id] = wide.get(table_id, frozenset()) | columns
                 if not self.tables.lacks_schema(TablePart(table_id)):
-                    notify(Routine(_describe_widened(tables[table_id], columns)))
+                    notify(routine(_describe_widened(tables[table_id], columns)))
             stems = {tables[each].stem for each in found if each in tables}
             self._destination.remove(file.name for file in files if file.cf in stems)
             result, files = self._run_once(executor, wide, notify)
@@ -230,7 +231,7 @@ class _ExportRun:
         return [e.name for e in files if e.cf in stems and e.total_kvs and not e.crc64xor]
 
     def _run_once(
-        self, executor: Executor, wide: Wide, notify: Callable[[str], None]
+        self, executor: Executor, wide: Wide, notify: Notify
     ) -> tuple[RunResult, list[BackupFile]]:
         contents, request = self._contents, self._request
         finished = self._destination.keep_finished(

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from bkctl.keys import KeyRange
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, DatabaseInfo, Needed, TableInfo
+from bkctl.verdict.notice import Message
 
 Schemas = tuple[Sequence[DatabaseInfo], Iterator[TableInfo]]
 
@@ -65,8 +66,8 @@ class History(Protocol):
         """Whether this is only the difference between two backups, with one version per key."""
 
     @property
-    def notes(self) -> Sequence[str]:
-        """What to tell the user about this source; all but `Routine` notes are warnings."""
+    def notes(self) -> Sequence[Message]:
+        """What to tell the user about this source; all but routine notes are warnings."""
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         """Return TiDB's databases, and at least the `needed` tables, as of `start_ts`."""

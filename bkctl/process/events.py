@@ -15,16 +15,6 @@ from typing import Protocol
 from msgspec import Struct
 
 
-class Routine(str):
-    """A message for a `notify` callback about a normal event, such as a wait for a lock.
-
-    Any other message for `notify` is a warning: it needs a person, so --warnings-only prints it and
-    the metrics count it.
-    """
-
-    __slots__ = ()
-
-
 class Doubt(str):
     """A warning that says why a result may be wrong. The command then exits with code 8."""
 

@@ -24,7 +24,6 @@ from bkctl.repository.catalog.listing import read_catalog_for
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.restore_checks import gap_refusal, partial_refusal
 from bkctl.repository.catalog.summary import BackupSummary
-from bkctl.repository.overrules import Overrules
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
@@ -39,6 +38,8 @@ from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.notice import Message
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
@@ -54,7 +55,7 @@ class RestoreRequest(Struct, frozen=True):
     - `partial`: permit a backup of a corrupt store, in which keys are missing.
     - `skips_damaged`: restore what survives in corrupt files.
     - `replay_seconds`: how long it took to apply a log backup.
-    - `overrules`: raises or records the refusals that `--overrule` can overrule.
+    - `verdict`: raises or records the refusals that `--overrule` can overrule.
     - `tell_of_choice`: gets the plan's `damaged_newer` and the warnings about the choice of the
       backup, before anything is written.
     """
@@ -69,8 +70,10 @@ class RestoreRequest(Struct, frozen=True):
     partial: bool = False
     skips_damaged: bool = False
     replay_seconds: float = 0.0
-    overrules: Overrules = field(default_factory=Overrules)
-    tell_of_choice: Callable[[Sequence[str], Sequence[str]], None] = lambda corrupt, warnings: None
+    verdict: Verdict = field(default_factory=Verdict)
+    tell_of_choice: Callable[[Sequence[str], Sequence[Message]], None] = lambda corrupt, warnings: (
+        None
+    )
 
     def started_at(self) -> float:
         """Return the monotonic time that counts as the start, if the restore starts now."""
@@ -110,7 +113,7 @@ class RestorePlan(Struct, frozen=True):
     uncovered: KeySet = NO_KEYS
     limited_to: KeyRange | None = None
     is_held: bool = False
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Message, ...] = ()
     lost: tuple[Loss, ...] = ()
     damage: tuple[str, ...] = ()
     requested: KeySet = ALL_KEYS

@@ -19,11 +19,9 @@ from msgspec.structs import replace
 from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, physical_ms
 from bkctl.errors import UsageError
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from bkctl.raft.stores import Stores
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.model.scope import Scope
@@ -66,7 +64,7 @@ def _has_halted(stores: Stores) -> bool:
     return not committed
 
 
-def ending_by(scope: Scope, limit: int, notify: Callable[[str], None], *, may_move: bool) -> Scope:
+def ending_by(scope: Scope, limit: int, notify: Notify, *, may_move: bool) -> Scope:
     """Return `scope` with an end of at most `limit`; raise UsageError if that is not allowed."""
     if scope.end_ts <= limit:
         return scope
@@ -75,7 +73,7 @@ def ending_by(scope: Scope, limit: int, notify: Callable[[str], None], *, may_mo
     if scope.start_ts > limit:
         raise too_recent_error(scope.start_ts, limit)
     notify(
-        Routine(
+        routine(
             f"the stores are running, so without PD they are read as of {format_ts(limit)}, "
             f"{physical_ms(IN_FLIGHT) // 1000} s ago"
         )

@@ -11,14 +11,14 @@ import contextlib
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import ClusterError, GcPassedError, UsageError
 from bkctl.process import progress
 from bkctl.process.deadline import ELECTION_SECONDS
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from typing import Self
@@ -65,7 +65,7 @@ class GcHold:
     continues unprotected and `notify` receives a warning.
     """
 
-    def __init__(self, cluster: OnlineCluster, seconds: int, notify: Callable[[str], None]) -> None:
+    def __init__(self, cluster: OnlineCluster, seconds: int, notify: Notify) -> None:
         self._cluster, self._seconds, self._notify = cluster, seconds, notify
         self._service, self._least_ttl = f"bkctl-{uuid.uuid4()}", 0
         self._window = (0, 0)
@@ -121,7 +121,7 @@ class GcHold:
                     f"{HELD_SECONDS} s and GC may then remove versions that the next incremental "
                     f"backup needs: {e}. Check that PD is reachable at --pd"
                     if self._seconds
-                    else Routine(
+                    else routine(
                         f"cannot remove the service GC safe point, which expires in {self._ttl} s: "
                         f"{e}"
                     )

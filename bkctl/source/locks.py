@@ -26,9 +26,9 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
 from bkctl.process import idle
 from bkctl.process.deadline import ELECTION_SECONDS
-from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.clients.kv.locks import LockResolver
@@ -253,7 +253,7 @@ class AskCluster(Struct, frozen=True):
     cluster_id: int
     api_version: int
     end_ts: int
-    notify: Callable[[str], None]
+    notify: Notify
     is_cancelled: Callable[[], bool]
     asked: list[KeyRange] = field(default_factory=list)
 
@@ -266,7 +266,7 @@ class AskCluster(Struct, frozen=True):
                 if resolver.ended:
                     what = "transaction" if resolver.ended == 1 else "transactions"
                     self.notify(
-                        Routine(
+                        routine(
                             f"the cluster resolved the locks of {resolver.ended} {what} "
                             "abandoned by clients"
                         )

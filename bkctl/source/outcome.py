@@ -19,13 +19,13 @@ from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError, Report
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes, unmapped_minority
 from bkctl.source.results import RunResult
+from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.source.model.context import Reading, ReadPlan
     from bkctl.source.results import RangeFailure
 
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
-_MINORITY, _PARTIAL = 7, 8
 
 CLOCK_IS_BEHIND = (
     "the store has writes that are later than this machine's current time, so one of the clocks "
@@ -118,11 +118,6 @@ def refusal_outcome(reading: Reading, read: ReadPlan) -> ScanOutcome:
     return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))
 
 
-def published_exit_code(*, is_damaged: bool, has_minority: bool) -> int:
-    """Return the exit code of a backup in which no range has failed."""
-    return _PARTIAL if is_damaged else _MINORITY if has_minority else 0
-
-
 def exit_code_of_published(report: Report, *, ends_by_clock: bool) -> int:
     """Return the exit code of a published backup.
 
@@ -131,8 +126,8 @@ def exit_code_of_published(report: Report, *, ends_by_clock: bool) -> int:
     """
     has_slow_clock = bool(report.later_commits) or CLOCK_IS_BEHIND in report.notes
     lacks_commits = has_slow_clock if ends_by_clock else _ENDS_IN_FUTURE in report.notes
-    return published_exit_code(
-        is_damaged=report.is_damaged or lacks_commits,
+    return finished_code(
+        is_partial=report.is_damaged or lacks_commits,
         has_minority=bool(report.minority),
     )
 

@@ -26,6 +26,7 @@ from bkctl.source.store_identity import advertised_address, refuse_copy
 from bkctl.store.datadir.layout import StoreLayout, is_in_use, locate
 from bkctl.store.datadir.owner import Owner, find_owner, wal_size
 from bkctl.store.datadir.proof import Proof
+from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
     from bkctl.clients.pd import PdClient, StoreInfo
@@ -52,9 +53,7 @@ class ClusterProver:
     when the first running store calls `prepare`, which is thread-safe.
     """
 
-    def __init__(
-        self, endpoints: str, tls: Tls | None, notify: Callable[[str], None], *, may_flush: bool
-    ) -> None:
+    def __init__(self, endpoints: str, tls: Tls | None, notify: Notify, *, may_flush: bool) -> None:
         self._endpoints, self._tls, self._notify = endpoints, tls, notify
         self._may_flush = may_flush
         self._lock = threading.Lock()

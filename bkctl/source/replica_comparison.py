@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from bkctl.codec.tso import compose
 from bkctl.errors import LowSpaceError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
-from bkctl.process.events import DoneRange, Listener, Routine
+from bkctl.process.events import DoneRange, Listener
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.source.consistent_end import limit_of
 from bkctl.source.dispatch.lost_readers import despite_lost_readers
@@ -36,6 +36,7 @@ from bkctl.source.replicas.replica_sets import ReplicaSet, replica_sets
 from bkctl.source.replicas.snapshots import RangeComparison, SnapshotComparison
 from bkctl.source.scan.retry.released_files import STALLED, Renewals
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
@@ -53,7 +54,7 @@ def compare_replicas(request: SourceRequest, context: RunContext) -> ReplicaChec
     Only the requested keys are compared. Raise the errors of opening the stores, and LowSpaceError
     if low disk space keeps ending the snapshots before they have been read.
     """
-    context.notify(Routine("comparing the replicas of each Region"))
+    context.notify(routine("comparing the replicas of each Region"))
     rounds = _Rounds(request, replace(context, listener=_ComparisonLog(context)))
     renewals = Renewals(context.notify, has_plain_keys=False)
     while left := rounds.left:
@@ -246,4 +247,4 @@ class _ComparisonLog(Listener):
         self._done += 1
         if time.monotonic() - self._logged_at >= _PROGRESS_SECONDS:
             self._logged_at = time.monotonic()
-            self._notify(Routine(f"comparing replicas: {self._done:,} of {self._total:,} ranges"))
+            self._notify(routine(f"comparing replicas: {self._done:,} of {self._total:,} ranges"))

@@ -36,6 +36,7 @@ from bkctl.source.workers import LocalExecutor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import META_KEYS
+from bkctl.verdict.notice import Notify
 from bkctl.verify.against.comparison_plan import (
     Against,
     Comparable,
@@ -82,7 +83,7 @@ class LogRequest(Struct, frozen=True):
     store_id: int | None
     work_dir: Path | None
     listener: Callable[[], Listener]
-    notify: Callable[[str], None]
+    notify: Notify
 
 
 class _NoPairError(UsageError):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -25,6 +25,7 @@ from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor, backup_workers
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.comparable_keys import comparable_keys
+from bkctl.verdict.notice import Notify
 from bkctl.verify.against.chain_plan import ComparedChain, is_collected_past
 from bkctl.verify.against.comparison_plan import (
     Against,
@@ -63,7 +64,7 @@ class StoreComparison:
         against: Against,
         listener: Listener,
         cipher: Cipher | None,
-        notify: Callable[[str], None],
+        notify: Notify,
     ) -> None:
         self._spec, self._workers, self._against = spec, workers, against
         self._listener, self._cipher, self._notify = listener, cipher, notify

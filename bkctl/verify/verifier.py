@@ -7,7 +7,7 @@ cannot be completed (the storage fails, a worker dies) is an error and never cou
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
@@ -18,7 +18,7 @@ from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup, find_log, read_log_meta
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.process.events import Doubt, Listener, Routine
+from bkctl.process.events import Doubt, Listener
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import list_backups
 from bkctl.repository.backup_dir.encryption import check_key
@@ -47,6 +47,7 @@ from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.verdict.notice import Notify, routine
 from bkctl.verify.against.chain_plan import ComparedChain, read_chain
 from bkctl.verify.against.comparison_plan import Against
 from bkctl.verify.against.difference_counts import Differences
@@ -84,7 +85,7 @@ class Verifier:
         subset: Subset | None = None,
         log_keys: LogKeys = NO_LOG_KEYS,
         work_dir: Path | None = None,
-        notify: Callable[[str], None] = lambda message: None,
+        notify: Notify = lambda message: None,
     ) -> None:
         """Open the repository whose backups are to be verified.
 
@@ -169,7 +170,7 @@ class Verifier:
         except StorageError as e:
             # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
             message = f"{found.name}: {NOT_RECORDED}: {e}"
-            self._notify(message if before or found.status != "ok" else Routine(message))
+            self._notify(message if before or found.status != "ok" else routine(message))
 
     def nested_logs(self) -> set[str]:
         """Return the names of the br log backups in the repository's directories."""
@@ -340,7 +341,7 @@ class Verifier:
             self._notify(Doubt(f"{backup_dir.name}: {checked.overruled}"))
         if checked.unrecorded:
             what = "the names of its files cannot be recorded, so a later loss can go unnoticed"
-            self._notify(Routine(f"{backup_dir.name}: {what}: {checked.unrecorded}"))
+            self._notify(routine(f"{backup_dir.name}: {what}: {checked.unrecorded}"))
         corrupt = _to_record(checked.findings, level) | _to_record(checked.vanished, Level.SIZE)
         corrupt |= _to_record(checked.signs, Level.SIZE if level is Level.SIZE else Level.SHA256)
         for warning in unknown_entry_warnings(self._storage, backup_dir):

@@ -11,7 +11,7 @@ from bkctl.confirm import run
 from bkctl.confirm.places import Places
 from bkctl.confirm.sample import Sample
 from bkctl.errors import ClusterError
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import is_routine
 from tests.confirm import model
 from tests.confirm.model import ROWS, World
 
@@ -111,7 +111,7 @@ def test_a_fault_in_the_sample_has_all_pieces_examined_and_repaired(small, fault
     found = small.back_up()
     assert not small.wrong | small.missing | small.corrupt
     assert (found.repaired, found.share, found.difference, found.doubts_bases) == (30, 1, "", True)
-    assert not isinstance(small.said[-1], Routine)
+    assert not is_routine(small.said[-1])
     assert ("the index is wrong" in small.said[0]) == (fault == "corrupt")
 
 
@@ -147,7 +147,7 @@ def test_an_import_explains_missing_keys_but_no_others(large):
     large.is_importing, large.missing = True, {(n, row) for n in range(60) for row in range(99)}
     found = large.back_up()
     assert (found.repaired > 0, found.difference, found.doubts_bases) == (True, "", False)
-    assert [type(each) for each in large.said] == [Routine]
+    assert [is_routine(each) for each in large.said] == [True]
     large.wrong = {(n, row) for n in range(60, 120) for row in range(ROWS)}
     assert large.back_up().difference
 

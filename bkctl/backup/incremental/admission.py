@@ -15,7 +15,7 @@ original does. There are two proofs, each of which needs all common stores to be
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from itertools import takewhile
@@ -31,6 +31,7 @@ from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupSummary, StoreSite
 from bkctl.source.store_identity import advertised_address
+from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
@@ -46,7 +47,7 @@ def sites_of(stores: Stores) -> tuple[StoreSite, ...]:
     return tuple(StoreSite(each.ident.store_id, each.run_on_host(_site)) for each in known)
 
 
-def admit(stores: Stores, storage: Storage, notify: Callable[[str], None]) -> Catalog | None:
+def admit(stores: Stores, storage: Storage, notify: Notify) -> Catalog | None:
     """Record any clone that has become evident, and raise UsageError if `stores` are one.
 
     Return the repository's catalog, unless it cannot be read or a new record has outdated it.
@@ -83,7 +84,7 @@ def _cloned_sites(
     sites: Sequence[StoreSite],
     storage: Storage,
     backups: Sequence[BackupSummary],
-    notify: Callable[[str], None],
+    notify: Notify,
 ) -> Collection[StoreSite]:
     """Return the sites of a clone of the disks. `backups` have the cluster ID of `stores`."""
     ids = {each.store_id for each in sites}

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import CancelledError
-from bkctl.process.events import Routine
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.source.locks import Timeout, pause_for
 from bkctl.storage.base import NotFoundError
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from bkctl.backup.request import BackupRequest
@@ -45,7 +45,7 @@ def waited_for_base(
     if newest < end_ts:
         return False
     seconds, context = (physical_ms(newest - end_ts) + 2) / 1000, source.context
-    context.notify(Routine(f"waiting {seconds:.0f} s, so that this backup ends after the last one"))
+    context.notify(routine(f"waiting {seconds:.0f} s, so that this backup ends after the last one"))
     pause_for(seconds, Timeout(seconds), context.is_cancelled)
     if context.is_cancelled():
         raise CancelledError(0)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from bkctl.backup.incremental.base_selection import (
     BackupIdentity,
     find_base,
@@ -20,6 +18,7 @@ from bkctl.repository.catalog.summary import join_rules, settings_in
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
 from bkctl.storage.base import Storage
+from bkctl.verdict.notice import Notify
 
 # A scheduled job may start early by this fraction of its time range. For a day, that is 72 minutes,
 # which includes the change to daylight saving time.
@@ -54,7 +53,7 @@ def find_start(
     scope: Scope,
     subject: BackupIdentity,
     storage: Storage,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
     catalog: Catalog | None = None,
 ) -> BaseBackup:
     """Find the earlier backup that a new backup continues from, and so its start timestamp.
@@ -95,7 +94,7 @@ def _find_base_at_start_ts(
     scope: Scope,
     subject: BackupIdentity,
     storage: Storage,
-    notify: Callable[[str], None],
+    notify: Notify,
     kept: str,
     catalog: Catalog | None,
 ) -> BaseBackup:

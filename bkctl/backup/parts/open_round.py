@@ -26,6 +26,7 @@ from bkctl.repository.locking.lock import of_store, repository_lock
 from bkctl.source.consistent_end import ending_by, latest_consistent_ts
 from bkctl.storage.base import Storage, map_concurrently
 from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.verdict.notice import Notify
 
 
 class Round(Struct, frozen=True):
@@ -52,7 +53,7 @@ def open_round(
     storage: Storage,
     wait: float,
     is_cancelled: Callable[[], bool],
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
 ) -> Round:
     """Join the `--part` backup (round) that another store has just started, or start one.
 

@@ -79,6 +79,7 @@ from bkctl.storage.url import open_storage
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.tablecodec import META_KEYS
+from bkctl.verdict.notice import Notify
 
 
 class PartOutcome(Struct, frozen=True):
@@ -114,7 +115,7 @@ def take_store_backup(
     request: BackupRequest,
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
     timeout: Timeout | None = None,
 ) -> PartOutcome:
     """Back up one store as its share of a multi-machine backup (`--part`), and return the outcome.
@@ -131,7 +132,7 @@ def take_share(
     request: BackupRequest,
     listener: Listener,
     is_cancelled: Callable[[], bool],
-    notify: Callable[[str], None],
+    notify: Notify,
     attempt: Attempt,
 ) -> PartOutcome:
     """Run the per-store backup, and repeat it while ranges fail on locks and the request allows it.
@@ -186,7 +187,7 @@ class _ShareRun:
         request: BackupRequest,
         listener: Listener,
         is_cancelled: Callable[[], bool],
-        notify: Callable[[str], None],
+        notify: Notify,
         attempt: Attempt,
     ) -> None:
         self._request, self._listener, self._attempt = request, listener, attempt
@@ -401,7 +402,7 @@ def _run(
     return read, claimed, run_plan(setup, read, claimed, source.context)
 
 
-def _check_gc(setup: BackupSetup, part: Joined, notify: Callable[[str], None]) -> None:
+def _check_gc(setup: BackupSetup, part: Joined, notify: Notify) -> None:
     """Raise UsageError if GC has passed the end timestamp, or if TiDB's GC may have.
 
     Another application's GC life time is unknown, so an old end timestamp only causes a warning.

@@ -20,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 
 from msgspec import Struct
@@ -44,6 +44,7 @@ from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.stored import StoredObject, open_stored
+from bkctl.verdict.notice import Notify
 
 _OWN = re.compile(r"store-([1-9][0-9]{0,19})\.(state|lock|joined)")
 _MAX_REPORT_BYTES = 1 << 28
@@ -128,7 +129,7 @@ class PartsFolder:
         self._write(f"store-{state.store_id}.state", state.encode())
 
     def lock(
-        self, store_id: int, command: str, notify: Callable[[str], None], wait: float = 0.0
+        self, store_id: int, command: str, notify: Notify, wait: float = 0.0
     ) -> contextlib.AbstractContextManager[RepositoryLock]:
         """Return a context manager that holds the lock for one store's share of this backup.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -23,7 +23,6 @@ from bkctl.backup.publish.resume import build_resume_settings, check_same_settin
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import CorruptionError, GcPassedError, UsageError
-from bkctl.process.events import Routine
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_selection import CandidateStore
@@ -37,6 +36,7 @@ from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import StoreIdent
+from bkctl.verdict.notice import Notify, routine
 
 CLOCK_SKEW_MS = 10_000
 """The allowance for clock error before a running store is assumed to have all
@@ -78,7 +78,7 @@ class Joining:
         storage: Storage,
         start_time: float,
         waiting: Waiting,
-        notify: Callable[[str], None],
+        notify: Notify,
         held: contextlib.ExitStack,
     ) -> None:
         self._request, self._storage = request, storage
@@ -285,9 +285,7 @@ def _refuse_sealed(folder: PartsFolder) -> None:
 class _StateFiles:
     """The files through which this store exchanges Raft states with the backup's other stores."""
 
-    def __init__(
-        self, folder: PartsFolder, store_id: int, settings: str, notify: Callable[[str], None]
-    ) -> None:
+    def __init__(self, folder: PartsFolder, store_id: int, settings: str, notify: Notify) -> None:
         self.folder, self.store_id, self.settings = folder, store_id, settings
         self._notify = notify
         self._before = self._read_before()
@@ -298,7 +296,7 @@ class _StateFiles:
             return self.folder.read_state(self.store_id)
         except CorruptionError as e:
             self._notify(
-                Routine(
+                routine(
                     f"{e}; this run replaces the store's unreadable state file in the backup, so "
                     "no action is needed"
                 )

@@ -35,12 +35,13 @@ from bkctl.errors import (
     RepositoryLockedError,
     StorageError,
 )
-from bkctl.process.events import Listener, Routine
+from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.source.locks import Timeout, pause_for
 from bkctl.source.planning_steps import describe_absent_stores
 from bkctl.storage.base import DeniedError
+from bkctl.verdict.notice import Notify, routine
 
 _POLL_SECONDS = 1.0
 _LOCK_SECONDS = 600.0
@@ -79,7 +80,7 @@ def take_round(
     listener: Listener,
     timeout: Timeout,
     is_cancelled: Callable[[], bool] = lambda: False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
 ) -> RoundOutcome:
     """Back up one store of a `--part` backup, and publish the backup with the other stores.
 
@@ -98,7 +99,7 @@ def take_round(
         return outcome
 
 
-def _settled(request: BackupRequest, notify: Callable[[str], None]) -> BackupRequest:
+def _settled(request: BackupRequest, notify: Notify) -> BackupRequest:
     """Return `request` with a new settled TSO, if its own is before the backup's end timestamp.
 
     No new transaction can commit at or before a settled TSO. The store that chose the end timestamp
@@ -122,7 +123,7 @@ class _Member:
         listener: Listener,
         timeout: Timeout,
         is_cancelled: Callable[[], bool],
-        notify: Callable[[str], None],
+        notify: Notify,
     ) -> None:
         self._round, self._request, self._folder = joined, joined.request, joined.folder
         self._listener, self._timeout = listener, timeout
@@ -182,7 +183,7 @@ class _Member:
                         f"backup {self._folder.name} has unfinished key ranges, and no store is "
                         "working on them; this store takes them over from a new snapshot"
                     )
-                    self._notify(Routine(message))
+                    self._notify(routine(message))
                     # The locks have been waited for once, which is all that --wait-locks allows.
                     waits = self._request.wait_locks if not takeovers else None
                     self._request = replace(self._request, wait_locks=waits)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 
 from msgspec import Struct, field, structs
@@ -70,6 +70,7 @@ from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS
+from bkctl.verdict.notice import Notify
 
 _LOCK_ADVICE = (
     "; run bkctl backup --part for that store again after the lock's transaction has ended; if "
@@ -127,7 +128,7 @@ def seal(
     name: str,
     *,
     allow_gaps: bool = False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
     wait_lock: float = 0.0,
     confirmer: Confirmer | None = None,
 ) -> SealOutcome:
@@ -156,7 +157,7 @@ class _Sealing:
         settings: PartSettings,
         started_at: float,
         allow_gaps: bool,
-        notify: Callable[[str], None],
+        notify: Notify,
         confirmer: Confirmer | None,
     ) -> None:
         self._confirmer = confirmer

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 from bkctl.backup.incremental.admission import sites_of
 from bkctl.backup.publish.report import capture_lineages
@@ -21,9 +21,10 @@ from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.source.model.context import ReadPlan
+from bkctl.verdict.notice import Notify
 
 
-def claim_directory(setup: BackupSetup, read: ReadPlan, notify: Callable[[str], None]) -> Claimed:
+def claim_directory(setup: BackupSetup, read: ReadPlan, notify: Notify) -> Claimed:
     """Reserve the name of a new backup, or reopen the incomplete backup that is being resumed.
 
     Return the backup's directory with its reusable checkpoints.

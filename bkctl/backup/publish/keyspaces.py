@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from msgspec import structs
 
 from bkctl.backup.state import BackupSetup
@@ -12,9 +10,10 @@ from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source.model.base import BaseBackup
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.verdict.notice import Notify
 
 
-def read_keyspaces(setup: BackupSetup, notify: Callable[[str], None]) -> tuple[Keyspace, ...]:
+def read_keyspaces(setup: BackupSetup, notify: Notify) -> tuple[Keyspace, ...]:
     """Return the cluster's keyspaces, or none if they are unknown; warn if PD fails.
 
     PD never renames a keyspace or reuses an ID, so the list also holds for an earlier time.

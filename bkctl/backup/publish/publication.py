@@ -22,6 +22,7 @@ from bkctl.repository.retention.base_locks import retain_bases_of
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.verdict.notice import Notify
 
 
 class FinishedBackup(Struct, frozen=True, kw_only=True):
@@ -49,7 +50,7 @@ def publish_backup(
     report: Report,
     check: Callable[[], None],
     cleanups: Iterable[Callable[[], None]],
-    notify: Callable[[str], None],
+    notify: Notify,
 ) -> Report:
     """Write the report and backupmeta, run the `cleanups`, and return the stored report.
 

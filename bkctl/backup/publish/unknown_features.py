@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain
 
@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.json_text import loads
 from bkctl.errors import ClusterError, CorruptionError, StorageError, UsageError
-from bkctl.process.events import Routine
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.report_unknown import Unknown
@@ -21,6 +20,7 @@ from bkctl.repository.read.base_chain import BaseChain
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.table_info_header import describe_loading, read_loader, read_name
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, SCHEMAS, SCHEMAS_END
+from bkctl.verdict.notice import Notify, routine
 
 _PD_SECONDS = 5.0
 
@@ -31,7 +31,7 @@ def with_unknown_features(
     storage: Storage,
     base: BaseChain | None,
     request: BackupRequest | None,
-    notify: Callable[[str], None],
+    notify: Notify,
 ) -> Report:
     """Return a finished backup's report with what bkctl does not know, and warn if that is new.
 
@@ -59,16 +59,14 @@ def with_unknown_features(
             example = next(found := _unknown_tables(pairs, notify), "")
             count = bool(example) + sum(1 for _ in found)
         except (CorruptionError, StorageError, UsageError) as e:
-            notify(Routine(f"the table definitions were not checked for unknown features: {e}"))
+            notify(routine(f"the table definitions were not checked for unknown features: {e}"))
     unknown = Unknown(_unknown_release(request), count)
     if unknown.release not in ("", before.release) or (count and not before.tables):
         notify(unknown.describe(example))
     return replace(report, unknown=None if unknown == Unknown() else unknown)
 
 
-def _unknown_tables(
-    pairs: Iterable[tuple[bytes, bytes]], notify: Callable[[str], None]
-) -> Iterator[str]:
+def _unknown_tables(pairs: Iterable[tuple[bytes, bytes]], notify: Notify) -> Iterator[str]:
     """Yield an example for each table with an unknown feature; warn of tables being loaded."""
     loading, first = 0, ""
     for key, value in pairs:

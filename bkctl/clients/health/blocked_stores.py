@@ -7,11 +7,12 @@ difference is that PD goes on receiving the heartbeats of a blocked store.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from bkctl.clients.pd import PdClient, StoreInfo
 from bkctl.clients.pd_http.store_states import fetch_heartbeats
 from bkctl.errors import ClusterError
+from bkctl.verdict.notice import Notify
 
 # TiKV's default `pd-store-heartbeat-tick-interval` is 10 seconds.
 _HEARTBEAT_SECONDS, _POLL_SECONDS = 12.0, 0.5
@@ -78,7 +79,7 @@ def describe_blocked(stores: Sequence[StoreInfo], loss: str = "") -> str:
     )
 
 
-def check_stores(pd: PdClient, warn: Callable[[str], None]) -> None:
+def check_stores(pd: PdClient, warn: Notify) -> None:
     """Raise ClusterError if all stores are blocked, and warn once if some are."""
     stores = [each for each in pd.stores() if not each.is_tiflash]
     known = set(filter(is_blocked, stores))

@@ -35,10 +35,10 @@ from bkctl.codec.proto import import_service_pb2, import_sstpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
 from bkctl.process import heartbeat
 from bkctl.process.deadline import Deadline, RetryCause
-from bkctl.process.events import Routine
 from bkctl.regions.region import Peer, Region
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.write.add_properties import FileTail
+from bkctl.verdict.notice import Notify, routine
 
 MODE_SECONDS = 600
 """A store leaves import mode by itself after this time (import.import-mode-timeout)."""
@@ -282,9 +282,7 @@ def _ends_in_time(
 
 
 @contextmanager
-def import_mode(
-    stores: StoreClient, start: bytes, end: bytes, warn: Callable[[str], None]
-) -> Iterator[None]:
+def import_mode(stores: StoreClient, start: bytes, end: bytes, warn: Notify) -> Iterator[None]:
     """Keep the TiKV stores in import mode for the keys `[start, end)` during the `with` block.
 
     Import mode only speeds up ingestion, so a store that cannot be switched is just reported to
@@ -309,7 +307,7 @@ def import_mode(
                 switch(import_service_pb2.Import, warned_stores)
             except ClusterError as e:
                 warn(
-                    Routine(
+                    routine(
                         f"cannot renew the import mode of the stores: {e}. The restore continues, "
                         "but may be slower"
                     )
@@ -328,7 +326,7 @@ def import_mode(
             switch(import_service_pb2.Normal, set())
         except ClusterError as e:
             warn(
-                Routine(
+                routine(
                     f"cannot switch the stores back to normal mode: {e}. They leave import mode "
                     f"by themselves within {MODE_SECONDS // 60} min"
                 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 
@@ -14,7 +14,7 @@ from bkctl.clients.release import SCATTER_PANIC
 from bkctl.clients.tikv import DEADLINE_SECONDS, StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import Notify, routine
 
 _AT_ONCE = 64
 _MOVING_SECONDS = 180.0
@@ -31,7 +31,7 @@ _DATUM_FLAGS = frozenset({1, 3, 4, 5, 6, 7})
 def split_and_scatter(
     stores: StoreClient,
     keys: Sequence[bytes],
-    warn: Callable[[str], None],
+    warn: Notify,
     tables: Sequence[bytes] = (),
 ) -> None:
     """Split Regions at the sorted user keys, and scatter the new Regions over the stores.
@@ -107,9 +107,7 @@ def _whole_row_key(key: bytes) -> bytes:
     return row[0] + handle[:_ID_SIZE].ljust(_ID_SIZE, b"\0")
 
 
-def _scatter_regions(
-    pd: PdClient, region_ids: Sequence[int], stores: int, warn: Callable[[str], None]
-) -> None:
+def _scatter_regions(pd: PdClient, region_ids: Sequence[int], stores: int, warn: Notify) -> None:
     """Have PD spread Regions evenly over the stores, and retry the Regions that it refuses.
 
     `stores` is the number of stores. A failure is only reported to `warn`, because data can be
@@ -127,7 +125,7 @@ def _scatter_regions(
     except ClusterError as e:
         problem = str(e)
     warn(
-        Routine(
+        routine(
             f"cannot scatter the Regions evenly over the stores: {problem}. The restore continues, "
             "and PD balances them later"
         )

@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 import threading
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from bkctl.clients.pd_http.pd_server import send_to_pd
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.security import Tls
+from bkctl.verdict.notice import Notify, routine
 
 PAUSE_SECONDS = 300
 
@@ -26,7 +26,7 @@ _MOST_RANGES = 4096
 
 @contextmanager
 def paused_scheduling(
-    urls: str, tls: Tls | None, ranges: Sequence[tuple[bytes, bytes]], warn: Callable[[str], None]
+    urls: str, tls: Tls | None, ranges: Sequence[tuple[bytes, bytes]], warn: Notify
 ) -> Iterator[None]:
     """Keep PD from moving or merging the Regions in `ranges` during the `with` block.
 
@@ -49,7 +49,7 @@ def paused_scheduling(
             send_to_pd(urls, "POST", _RULE, json.dumps(rule).encode(), tls)
         except UsageError as e:
             warn(
-                Routine(
+                routine(
                     f"cannot pause the scheduling of the restored Regions: {e}. The restore "
                     "continues, but may be slower"
                 )
@@ -72,7 +72,7 @@ def paused_scheduling(
             send_to_pd(urls, "DELETE", f"{_RULE}/{name}", b"", tls)
         except UsageError as e:
             warn(
-                Routine(
+                routine(
                     f"cannot resume the scheduling of the restored Regions: {e}. PD resumes it "
                     f"within {PAUSE_SECONDS // 60} minutes"
                 )

@@ -31,15 +31,16 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers, with_tiup_certificates
 from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.runtime.advice import advised_command
 from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.commands.runtime.store_groups import command_for_stores
-from bkctl.errors import AccessError, BkctlError, CancelledError, UsageError
-from bkctl.process.events import Routine
+from bkctl.commands.runtime.store_groups import values_for_stores
+from bkctl.errors import AccessError, Advice, BkctlError, CancelledError, UsageError
 from bkctl.process.phases import phase
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis, Rescue
@@ -220,8 +221,9 @@ def doctor(
             export = export_arguments(backup, new_directory("rescued-tables", paths))
             commands = replace(commands, export=with_settings(ctx, export))
         diagnosis = replace(diagnosis, notes=(*diagnosis.notes, *notes))
-    if outdated := [each.options.path for each in diagnosis.stores if each.is_outdated]:
-        commands = replace(commands, for_outdated=command_for_stores(ctx, outdated, paths))
+    outdated = [each.options.path for each in diagnosis.stores if each.is_outdated]
+    if outdated and (values := values_for_stores(ctx, outdated, paths)):
+        commands = replace(commands, for_outdated=advised_command(ctx, Advice("", values)))
     naming.use(diagnosis.trial.names)
     document = diagnosis_document(diagnosis, commands, restart)
     record_result(
@@ -307,7 +309,7 @@ def _examine(
     def try_out(rescue: Rescue) -> Trial:
         how = "with" if rescue.skips_damaged else "without"
         step = f"trying a backup {how} --skip-damaged; its files are discarded"
-        notify(Routine("checking the intact stores for a quorum" if rescue.plans_only else step))
+        notify(routine("checking the intact stores for a quorum" if rescue.plans_only else step))
         listener = make_listener(progress.value, may_retry=True)
         cluster = None if remote is None else remote.cluster_of(rescue)
         try:
@@ -328,7 +330,7 @@ def _examine(
             return trial
 
     def check_here(store: SourceOptions) -> StoreCheck:
-        notify(work := Routine(f"checking the files of {store.path}"))
+        notify(routine(work := f"checking the files of {store.path}"))
         with phase(work):
             found = check_store(replace(store, cache=cache), stop.is_asked)
         if stop.is_asked():
@@ -341,7 +343,7 @@ def _examine(
         if remote is None or on_hosts is None:
             checks = [check_here(store) for store in stores]
         else:
-            notify(Routine("checking the files of all stores on their hosts"))
+            notify(routine("checking the files of all stores on their hosts"))
             checks = remote.check(stores, on_hosts, cache, stop.is_asked)
         diagnosis = diagnose(checks, try_out)
         return diagnosis, find_restart(diagnosis, try_out)

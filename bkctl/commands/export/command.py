@@ -29,10 +29,9 @@ from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.job_count import with_job_count_notice
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.commands.runtime.skipped_backups import warn_once
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import CancelledError, CorruptionError, KeyIsLockedError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.exports import export_document, print_export, without_names
@@ -244,7 +243,7 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
     if redaction.is_on():
         report = without_names(report)
     _warn(report)
-    document = current_gate().fields() | export_document(report) | cross_check_fields()
+    document = current_gate().verdict.fields() | export_document(report) | cross_check_fields()
     tasks.record_result(
         document,
         files=sum(table.files for table in report.tables),
@@ -264,7 +263,7 @@ def print_report(report: ExportReport, *, as_json: bool) -> None:
 
 def _warn(report: ExportReport) -> None:
     for note in (*report.unfinished, *report.notes[:_MAX_SHOWN]):
-        warn_once("note", note)
+        log.tell_once(note, "note")
     if len(report.notes) > _MAX_SHOWN:
         log.warning("note", f"and {len(report.notes) - _MAX_SHOWN:,} more notes (see --json)")
     for table in report.left_out:

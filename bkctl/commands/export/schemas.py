@@ -14,7 +14,7 @@ from bkctl.commands.export.sources import stores_to_read
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
-from bkctl.commands.runtime.read_gate import current_gate
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:

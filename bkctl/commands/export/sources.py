@@ -15,7 +15,7 @@ from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.fill import check_without_log, filled, locate_older
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.runtime.point_in_time import replayed
-from bkctl.commands.runtime.read_gate import current_gate
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import CancelledError, UsageError
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import get_args
 
 from msgspec import Struct
-from typer.models import OptionInfo
+from typer.models import ArgumentInfo, OptionInfo
 
 from bkctl.commands.framework.option_groups import OptionGroup
 
@@ -97,6 +97,16 @@ def arguments_of(
         printed = None if field.name in unmasked else marks.get(Printed)
         for text in _texts(value, printed, absolute_paths):
             arguments += name, text
+    return arguments
+
+
+def positionals_of(declarations: Iterable[Parameter], values: Mapping[str, object]) -> list[str]:
+    """Return the words for the positional arguments among `values`."""
+    arguments: list[str] = []
+    for field in declarations:
+        marks = {type(each): each for each in get_args(field.annotation)[1:]}
+        if ArgumentInfo in marks:
+            arguments += _texts(values.get(field.name), marks.get(Printed), absolute_paths=False)
     return arguments
 
 

@@ -25,8 +25,8 @@ from bkctl.codec.tso import (
 from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.ui.terminal import log, quiet
+from bkctl.verdict.notice import Message
 
 
 class ProgressMode(StrEnum):
@@ -209,6 +209,6 @@ def waits_for_turn(wait_lock: int | None) -> bool:
     return wait_lock is None and quiet.shows_warnings()
 
 
-def notify(message: str) -> None:
-    """Log a message on stderr: as information if it is `Routine`, and otherwise as a warning."""
-    (log.info if isinstance(message, Routine) else log.warning)("notice", message)
+def notify(message: Message) -> None:
+    """Log a message on stderr: as information if it is routine, and otherwise as a warning."""
+    log.tell(message, "notice")

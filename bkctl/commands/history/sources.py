@@ -25,10 +25,10 @@ from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime.cross_check import keep_cross_check
-from bkctl.commands.runtime.read_gate import current_gate
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from typer import Context
@@ -110,7 +110,7 @@ def open_history(
                 first = e.safe_point
                 if isinstance(start_ts, TransactionStart):
                     notify(
-                        Routine(
+                        routine(
                             f"looking for the commit after the GC safe point {format_ts(first)}"
                         )
                     )
@@ -304,8 +304,7 @@ def _admit(
     from bkctl.history.schemas import physical_tables
     from bkctl.keys import ALL_KEYS
     from bkctl.repository.backup_dir.table_scope import keys_of_ids
-    from bkctl.repository.overrules import Overrule, Overrules
-    from bkctl.repository.read.gate import ReadGate
+    from bkctl.repository.read.gate import findings_of, minority_regions
     from bkctl.tidb.table_filter import TableFilter
     from bkctl.tidb.tablecodec import SCHEMA_KEYS
 
@@ -313,9 +312,8 @@ def _admit(
     if rules:
         # Finding the tables reads the history's DDL, which is rarely needed here.
         current_gate().authenticate(spec, chain.chain, chain.catalog)
-        trial = ReadGate(Overrules([Overrule.FINDINGS]), only_shows=True)
-        trial.admit(spec, chain.chain, keys, chain.catalog)
-        if not trial.exit_code():
+        found = findings_of(spec, chain.chain, chain.catalog)
+        if not (found or any(minority_regions(chain.chain, keys))):
             return
         wanted = TableFilter.parse(rules)
         ids = (each.id for each in physical_tables(history, wanted) if each.matches(wanted))

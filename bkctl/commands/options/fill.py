@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 from bkctl.commands.framework.declare import option
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
@@ -62,5 +61,5 @@ def filled(request: FillRequest) -> Iterator[Filled]:
 
     with filling(request) as result:
         for message in result.warnings:
-            (log.info if isinstance(message, Routine) else log.warning)("note", message)
+            log.tell(message, "note")
         yield result

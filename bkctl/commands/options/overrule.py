@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from bkctl.commands.framework.declare import only_if_given
-from bkctl.repository.overrules import Overrule
+from bkctl.verdict.kinds import Overrule
 
 # A configured value would turn the refusals off for every later run.
 OverruleOption = Annotated[

@@ -18,11 +18,11 @@ from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
 from bkctl.commands.options.region_map import own_regions_loader, region_map_loader
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.process.files.reads import exists, is_dir
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 from bkctl.ui.terminal import log
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from bkctl.security import Tls
@@ -357,7 +357,7 @@ def _stores_at(name: str, path: Path) -> list[Path]:
         return [path]
     store_names = ", ".join(each.name for each in found)
     notify(
-        Routine(
+        routine(
             f"{name} {path}: contains {len(found)} stores, which are read as one cluster: "
             f"{store_names}"
         )

@@ -17,8 +17,8 @@ from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.commands.runtime.point_in_time import replayed
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_key_range
 from bkctl.tidb.tablecodec import table_of
@@ -183,7 +183,7 @@ def _check_key(reader: ChainReader, spec: StorageSpec, raw_key: bytes) -> int:
             f"the key is uncertain, so the answer may be wrong: {each.reason}. Compare it with "
             "another backup if you have one",
         )
-    return gate.exit_code(_UNCERTAIN if uncertain else 0)
+    return gate.verdict.exit_code(_UNCERTAIN if uncertain else 0)
 
 
 def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> None:

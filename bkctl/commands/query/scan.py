@@ -25,7 +25,7 @@ from bkctl.commands.query.get import (
     row_reader,
 )
 from bkctl.commands.runtime.cross_check import cross_check_fields
-from bkctl.commands.runtime.read_gate import current_gate
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming

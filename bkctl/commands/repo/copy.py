@@ -15,9 +15,9 @@ from bkctl.commands.options.repository import OfStore, WaitLock
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.findings import record_corrupt_files
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json

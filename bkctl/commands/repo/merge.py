@@ -22,10 +22,10 @@ from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, ty
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import CancelledError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
@@ -182,7 +182,7 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.record_result(
-        document := request.gate.fields() | cross_check_fields() | _document(result),
+        document := request.gate.verdict.fields() | cross_check_fields() | _document(result),
         name=result.name,
         files=len(result.chain.files),
         size=result.chain.size,

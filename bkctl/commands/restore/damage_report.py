@@ -75,7 +75,7 @@ def ranges_document(plan: RestorePlan) -> dict[str, object]:
     lost = keys_of(plan.losses.lost)
     if of_log := [each for each in plan.lost if not lost.has(each.keys)]:
         listed["lost"] = (*listed.get("lost", ()), *of_log)
-    fields = plan.gate.fields() | cross_check_fields()
+    fields = plan.gate.verdict.fields() | cross_check_fields()
     return fields | {
         kind: [{**tables.document(each.keys), "reason": each.reason} for each in losses]
         for kind, losses in listed.items()

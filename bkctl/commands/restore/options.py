@@ -35,8 +35,8 @@ from bkctl.commands.restore.to_cluster import IntoCluster
 from bkctl.commands.restore.to_directory import IntoDirectory
 from bkctl.commands.restore.to_tidb import IntoTidb
 from bkctl.commands.runtime.job_count import bounded_jobs
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -213,7 +213,7 @@ class RestoreOptions(OptionGroup, frozen=True):
             allow_gaps=self.allow_gaps,
             partial=damage.partial,
             skips_damaged=skips_damaged,
-            overrules=current_gate().overrules,
+            verdict=current_gate().verdict,
             tell_of_choice=warn_of_skipped,
         )
         _check_target_options(self.cluster, self.tidb, pd)

@@ -11,7 +11,6 @@ from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.process.events import Routine
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
@@ -63,7 +62,7 @@ def put_back(
     with closing(TransferLine(progress.value)) as line:
         result = put_keys_back(
             request,
-            lambda text: (log.info if isinstance(text, Routine) else log.warning)("cluster", text),
+            lambda text: log.tell(text, "cluster"),
             line.show,
             dry_run=dry_run,
         )
@@ -115,7 +114,7 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "disable_ttl": list(result.disable_ttl),
         "orphan_queries": list(result.orphan_queries),
         **keyspace_fields(result.keyspaces),
-        **request.what.backup.gate.fields(),
+        **request.what.backup.gate.verdict.fields(),
         **cross_check_fields(),
     }
 

@@ -22,13 +22,13 @@ from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.process.events import Routine
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.notice import Message
 
 if TYPE_CHECKING:
     from bkctl.clients.checksum import Sums
@@ -150,9 +150,9 @@ class IntoCluster(OptionGroup, frozen=True):
         )
 
 
-def tell_of_cluster(message: str) -> None:
-    """Log a message of a running restore, as a warning unless it is `Routine`."""
-    (log.info if isinstance(message, Routine) else log.warning)("cluster", message)
+def tell_of_cluster(message: Message) -> None:
+    """Log a message of a running restore, as a warning unless it is routine."""
+    log.tell(message, "cluster")
 
 
 def record_restore_result(

@@ -20,12 +20,12 @@ from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.notice import is_routine
 
 if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
@@ -128,7 +128,7 @@ def into_tidb(
         _print(page, request, result, dry_run=dry_run)
         _print_ttl(page, result, ttl_file)
     for message in (*result.problems, *result.notes):
-        (log.info if isinstance(message, Routine) else log.warning)("note", message)
+        log.tell(message, "note")
     for message in filter(None, (each.warning for each in result.orphans)):
         log.warning("orphans", message)
     for message in result.warnings:
@@ -172,7 +172,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
                 "kind": each.kind,
                 "rows": each.rows,
                 "bytes": each.size,
-                "notes": list(each.notes),
+                "notes": list(map(str, each.notes)),
                 "problem": each.problem,
                 "stands_as": each.temporary,
                 "left_out": each.left_out,
@@ -187,7 +187,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "bytes_taken_up": result.taken_up,
         "check_seconds": result.check_seconds,
         "problems": list(result.problems),
-        "notes": list(result.notes),
+        "notes": list(map(str, result.notes)),
         "pairs_read_back": result.pairs_read,
         "statements": list(result.statements),
         "orphans": [asdict(each) for each in result.orphans],
@@ -239,7 +239,7 @@ def _print_tables(page: Page, tables: Sequence[RestoredTable]) -> None:
     """List the first tables, and all others that need attention."""
     unlisted = []
     for number, each in enumerate(tables):
-        differs = not all(isinstance(note, Routine) for note in each.notes)
+        differs = not all(is_routine(note) for note in each.notes)
         if number < _MAX_SHOWN or each.problem or each.left_out or differs:
             _print_table(page, each)
         else:

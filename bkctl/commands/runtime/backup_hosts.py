@@ -14,9 +14,9 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers
 from bkctl.commands.runtime.remedies import PARAMS
-from bkctl.process.events import Routine
 from bkctl.store.datadir.priority import Priority
 from bkctl.ui.terminal import log
+from bkctl.verdict.notice import Message, is_routine
 
 if TYPE_CHECKING:
     from bkctl.remote.topology.backup_hosts import BackupHosts
@@ -81,8 +81,8 @@ def backup_hosts(
     is_low = priority.is_low(is_live=True)
     start = partial(executor.without_stores, cluster.work_dir, is_low_priority=is_low)
 
-    def notify(message: str) -> None:
-        is_warning = warns and not isinstance(message, Routine)
-        (log.warning if is_warning else log.info)("read_locally", message)
+    def notify(message: Message) -> None:
+        is_warning = warns and not is_routine(message)
+        (log.warning if is_warning else log.info)("read_locally", str(message))
 
     return contextlib.closing(BackupHosts(start, notify))

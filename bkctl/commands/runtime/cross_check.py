@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import format_ts
-from bkctl.commands.runtime.read_gate import current_gate
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:

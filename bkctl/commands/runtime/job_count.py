@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bkctl.commands.framework.declare import notify
 from bkctl.process.capacity import cores
-from bkctl.process.events import Listener, Listeners, Routine
+from bkctl.process.events import Listener, Listeners
+from bkctl.verdict.notice import routine
 
 MAX_DEFAULT_JOBS = 8
 JOBS_PER_CORE = 4
@@ -26,7 +27,7 @@ def bounded_jobs(requested_jobs: int | None, default: int | None = None) -> int:
         return default or default_jobs()
     if requested_jobs > (most := _bounded(requested_jobs)):
         notify(
-            Routine(
+            routine(
                 f"--jobs {requested_jobs} is lowered to {most}, because bkctl runs at most "
                 f"{JOBS_PER_CORE} workers per CPU core"
             )
@@ -56,7 +57,7 @@ class _FewTasksNotice(Listener):
             self._has_notified = True
             tasks = "1 task" if total_ranges == 1 else f"{total_ranges} tasks"
             notify(
-                Routine(
+                routine(
                     f"--jobs {self._requested_jobs} is lowered to {total_ranges}: the plan has "
                     f"only {tasks}, so more workers would be idle"
                 )

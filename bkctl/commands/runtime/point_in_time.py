@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.commands.runtime.cross_check import keep_cross_check
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.process.events import Doubt
 from bkctl.ui.terminal import log

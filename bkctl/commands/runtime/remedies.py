@@ -49,6 +49,8 @@ def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -
     The advice depends on the failed `command` and its parsed options, `params`.
     """
     message, remedies = str(error), []
+    if error.advice:
+        return message
     if _SALVAGE_ADVICE.search(message) and "skip_damaged" not in params:
         remedies.append(NO_SALVAGE)
     if _is_about_a_store(error, command, params):

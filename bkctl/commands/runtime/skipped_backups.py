@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from typer.main import get_current_context  # type: ignore[attr-defined]
-
-from bkctl.process.events import Routine
 from bkctl.ui.terminal import log
+from bkctl.verdict.notice import Message
 
 
-def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> None:
+def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[Message]) -> None:
     """Warn about the backups that were skipped while selecting a backup by `latest` or --at.
 
     `corrupt_names` are the names of corrupt backups. `warnings` are messages, logged unchanged,
@@ -19,15 +17,6 @@ def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[str]) -> No
     from bkctl.repository.catalog.listing import skipped_warning
 
     for name in corrupt_names:
-        warn_once("damaged_backup", skipped_warning(name), name=name)
+        log.tell_once(skipped_warning(name), "damaged_backup", name=name)
     for warning in warnings:
-        warn_once("scope", warning)
-
-
-def warn_once(event: str, message: str, **fields: str) -> None:
-    """Log a warning, or a `Routine` message, unless this command has already logged it."""
-    ctx = get_current_context(silent=True)
-    told: set[str] = set() if ctx is None else ctx.meta.setdefault("bkctl.told", set())
-    if message not in told:
-        told.add(message)
-        (log.info if isinstance(message, Routine) else log.warning)(event, message, **fields)
+        log.tell_once(warning, "scope")

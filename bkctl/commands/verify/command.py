@@ -19,8 +19,8 @@ from bkctl.commands.options.topology import AGAINST_CLUSTER
 from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
-from bkctl.commands.runtime.read_gate import current_gate
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
+from bkctl.commands.runtime.verdict import current_gate
 from bkctl.commands.verify.options import VerifyOptions
 from bkctl.commands.verify.stores import ComparedStores, compared_stores
 from bkctl.errors import BkctlError, CancelledError, UsageError
@@ -30,6 +30,7 @@ from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_names
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.notice import Message
 from bkctl.verify.level import Level
 
 if TYPE_CHECKING:
@@ -187,7 +188,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     run.finish(is_list=every or len(names or ()) > 1 or (has_backups and has_log))
 
 
-def _notify(message: str) -> None:
+def _notify(message: Message) -> None:
     if isinstance(message, Doubt):
         current_gate().doubt("incomplete", message)
     else:

@@ -8,6 +8,7 @@ from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.results import RangeFailure
+from bkctl.verdict.notice import Message
 
 
 class TableCounts(Struct, frozen=True):
@@ -54,7 +55,7 @@ class ExportReport(Struct, frozen=True):
     file_format: str
     tables: tuple[TableCounts, ...]
     failures: tuple[RangeFailure, ...] = ()
-    notes: tuple[str, ...] = ()
+    notes: tuple[Message, ...] = ()
     damaged: tuple[str, ...] = ()
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()

@@ -12,7 +12,7 @@ The directory is laid out like a backup's, so that the same code creates, upload
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -27,6 +27,7 @@ from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_l
 from bkctl.repository.locking.owner import parse_holder
 from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.storage.base import Storage
+from bkctl.verdict.notice import Notify
 
 _COMMAND = "export"
 _RUNNING, _WIDE = "running.lock", "wide.json"
@@ -75,7 +76,7 @@ class Destination:
 
     @contextlib.contextmanager
     def taken(
-        self, settings: Mapping[str, object], notify: Callable[[str], None], *, resumes: bool
+        self, settings: Mapping[str, object], notify: Notify, *, resumes: bool
     ) -> Iterator[None]:
         """Lock the export directory for this process until the `with` block ends.
 

@@ -19,7 +19,6 @@ from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_
 from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.export.sources.zone_samples import sample_zones
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
-from bkctl.process.events import Routine
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
@@ -29,6 +28,7 @@ from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.source.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, table_of
+from bkctl.verdict.notice import routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -77,7 +77,7 @@ class ChainContents(Contents):
         )
         self.schemas, self.backups = schemas, reader.backups
         reader.admit(gate, spec, self.tables.keys | SCHEMA_KEYS if is_own else self.tables.keys)
-        self.minority = tuple(sorted(gate.minority))
+        self.minority = tuple(sorted(gate.verdict.minority))
         gaps = list(self._gaps(reader))
         # The keys outside of the backup's own range are not lost, and need --allow-gaps.
         if (
@@ -90,7 +90,7 @@ class ChainContents(Contents):
         self.notes = [*reader.all_warnings, *gaps]
         if self._excluded:
             scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
-            self.notes.append(Routine(f"backup {reader.backups[-1]} has only {scope.describe()}"))
+            self.notes.append(routine(f"backup {reader.backups[-1]} has only {scope.describe()}"))
         unknown = (
             Loss(each.keys, f"{each.reason}; tables whose schemas were in these keys are unknown")
             for each in lost_schemas

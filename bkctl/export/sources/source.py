@@ -17,6 +17,7 @@ from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.results import RunResult
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
+from bkctl.verdict.notice import Message
 
 
 class Contents:
@@ -36,7 +37,7 @@ class Contents:
     databases: Sequence[DatabaseInfo]
     schemas: Schemas
     settings: dict[str, object]
-    notes: list[str]
+    notes: list[Message]
     lost: tuple[str, ...]
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()

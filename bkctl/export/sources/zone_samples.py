@@ -31,6 +31,7 @@ from bkctl.tidb.schema.table_info import Index
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.table_decoder import TableRows
+from bkctl.verdict.notice import Notify
 
 _FEWEST_ROWS, _MOST_ROWS, _ROWS_OF_EXPORT = 16, 128, 16384
 _ROWS_PER_RUN, _PARTITIONS, _INDEXES = 4, 4, 3
@@ -44,7 +45,7 @@ _Pair = tuple[bytes, bytes]
 def sample_zones(
     reader: ChainReader,
     tables: Iterable[ExportedTable],
-    warn: Callable[[str], None],
+    warn: Notify,
     is_cancelled: Callable[[], bool],
 ) -> dict[str, list[str]]:
     """Map the stems of tables to SQL conditions that hold in the time zone of their writers."""

@@ -18,7 +18,7 @@ from bkctl.history.model import History, KeyHistory, Schemas, Version
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
-from bkctl.process.events import Doubt, Routine
+from bkctl.process.events import Doubt
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.gate import minority_regions
@@ -35,6 +35,7 @@ from bkctl.tidb.schema.meta_reader import (
 )
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS
+from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -99,13 +100,13 @@ def _describe(chain: ChainReader) -> str:
     return f"backup {chain.backups[-1]} ({format_ts(chain.end_ts)})"
 
 
-def _completeness(chain: ChainReader) -> list[str]:
+def _completeness(chain: ChainReader) -> list[Message]:
     """Return a note if a chain may lack writes from before its end."""
     point = recovery_point(chain)
     if point >= chain.end_ts or any(minority_regions(chain.chain, ALL_KEYS)):  # The gate warns.
         return []
     if point:
-        return [Routine(f"{_describe(chain)} surely has all writes up to {format_ts(point)}")]
+        return [routine(f"{_describe(chain)} surely has all writes up to {format_ts(point)}")]
     return [
         Doubt(
             f"{_describe(chain)} may lack writes of any age; select another backup with "
@@ -161,10 +162,10 @@ class _NetHistory:
         return isinstance(ts, int) and ts > self.start_ts
 
     @cached_property
-    def notes(self) -> Sequence[str]:
+    def notes(self) -> Sequence[Message]:
         old, new = self._old, self._new
-        notes: list[str] = [
-            Routine(
+        notes: list[Message] = [
+            routine(
                 f"this is the net difference between {_describe(old.chain)} and "
                 f"{_describe(new.chain)}; backups do not record transactions or intermediate values"
             )

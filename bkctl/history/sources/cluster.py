@@ -41,6 +41,7 @@ from bkctl.tidb.row.collations import read_setting
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo
 from bkctl.tidb.schema.restore_marks import check_after_restores, mark_range, parse_marks
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
+from bkctl.verdict.notice import Message, Notify
 
 _BATCH = 8192
 _VALUE_BYTES = 4 << 20
@@ -60,8 +61,8 @@ class ClusterHistory:
         pd: PdClient,
         start_ts: int,
         end_ts: int,
-        notes: Sequence[str],
-        notify: Callable[[str], None],
+        notes: Sequence[Message],
+        notify: Notify,
         work_dir: Path | None = None,
     ) -> None:
         self.start_ts, self.end_ts, self.notes = start_ts, end_ts, notes
@@ -209,7 +210,7 @@ def cluster_history(
     tls: Tls | None,
     start_ts: int,
     end_ts: int | None,
-    notify: Callable[[str], None],
+    notify: Notify,
     *,
     gc_safe_point: int | None = None,
     work_dir: Path | None = None,

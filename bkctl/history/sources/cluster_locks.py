@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 from bkctl.clients.kv.locks import LockResolver
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import KeyIsLockedError
-from bkctl.process.events import Routine
 from bkctl.source.locks import DEFAULT_LOCK_WAIT_SECONDS
+from bkctl.verdict.notice import Notify, routine
 
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 2.0
 
@@ -21,7 +20,7 @@ class ClusterLocks:
     `bypassed` has the start_ts of the transactions that are known to commit only later.
     """
 
-    def __init__(self, pd: PdClient, end_ts: int, notify: Callable[[str], None]) -> None:
+    def __init__(self, pd: PdClient, end_ts: int, notify: Notify) -> None:
         self._stores, self._end_ts, self._notify = StoreClient(pd), end_ts, notify
         self.bypassed: set[int] = set()
 
@@ -42,7 +41,7 @@ class ClusterLocks:
                 )
             if pause < _LONGEST_PAUSE <= pause * 2:
                 self._notify(
-                    Routine(f"waiting up to {DEFAULT_LOCK_WAIT_SECONDS} s, because {lock}")
+                    routine(f"waiting up to {DEFAULT_LOCK_WAIT_SECONDS} s, because {lock}")
                 )
             self._stores.pd.wait(pause)
             pause = min(pause * 2, _LONGEST_PAUSE)

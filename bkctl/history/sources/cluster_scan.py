@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from itertools import pairwise
 from operator import attrgetter
 
@@ -23,7 +23,7 @@ from bkctl.history.sources.safe_point import check_safe_point
 from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import DELETE, PUT
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import Notify, routine
 
 # Asking about one more part costs about as much as reading this many records.
 _RECORDS_PER_KEY = 256
@@ -42,7 +42,7 @@ class ClusterScan:
         locks: ClusterLocks,
         start_ts: int,
         end_ts: int,
-        notify: Callable[[str], None],
+        notify: Notify,
     ) -> None:
         self._raw, self._locks, self._notify = raw, locks, notify
         self._start_ts = start_ts
@@ -98,7 +98,7 @@ class ClusterScan:
                 bisect_left(starts, each.start_key) : bisect_left(starts, each.end_key)
             ]
         if (keys := sum(span.keys or 0 for span in spans)) >= _MANY_KEYS:
-            self._notify(Routine(f"reading {keys:,} changed rows in {len(spans):,} Regions"))
+            self._notify(routine(f"reading {keys:,} changed rows in {len(spans):,} Regions"))
 
     def _read_front(
         self, span: ChangedRange, changed: int
@@ -158,7 +158,7 @@ class ClusterScan:
             message = f"reading changes: {self._records:,} records"
             if self._unread:
                 message += f", {done:,} of {self._found:,} Regions"
-        self._notify(Routine(message))
+        self._notify(routine(message))
 
 
 def _cuts(first: bytes, current: bytes, last: bytes, records: int, changed: int) -> list[bytes]:

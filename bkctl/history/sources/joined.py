@@ -18,6 +18,7 @@ from bkctl.history.model import (
 from bkctl.history.sources.safe_point import Collected, GcState
 from bkctl.keys import KeyRange
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed
+from bkctl.verdict.notice import Message
 
 
 class JoinedHistory:
@@ -32,7 +33,7 @@ class JoinedHistory:
         self.gc = later.gc if isinstance(later, Collected) else GcState()
 
     @property
-    def notes(self) -> Sequence[str]:
+    def notes(self) -> Sequence[Message]:
         return [*self._earlier.notes, *self._later.notes]
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:

@@ -48,7 +48,7 @@ from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.capacity import cores
-from bkctl.process.events import Doubt, Routine
+from bkctl.process.events import Doubt
 from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
@@ -58,6 +58,7 @@ from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, META_KEYS, SCHEMA_KEYS, TablePart, row_of, table_of
+from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -143,7 +144,7 @@ class _LogHistory:
         # The keys whose parts' bounds need no further check: after `start_ts`, and up to it.
         self._checked_newer = self._checked_older = NO_KEYS
         self._assumes_bounds = False
-        self._outdated: list[str] = []
+        self._outdated: list[Message] = []
         self._base_lacks_writes = recovery_point(chain) < self._replay_start
         self._passes: RangePasses | None = None
         self._announced: set[int] = set()
@@ -243,11 +244,11 @@ class _LogHistory:
         return self._log.only_changed(self.start_ts, self.end_ts, new)
 
     @property
-    def notes(self) -> Sequence[str]:
+    def notes(self) -> Sequence[Message]:
         notes = [*self._chain.all_warnings, *self._gaps.warnings]
         if self._assumes_bounds:
             notes.append(
-                Routine(
+                routine(
                     "for the old values in busy tables, the key ranges in the log's metadata "
                     "were not checked; they have no checksum. bkctl undo and bkctl verify "
                     "--level deep check them"
@@ -255,7 +256,7 @@ class _LogHistory:
             )
         if self._has_cut_audit:
             notes.append(
-                Routine(
+                routine(
                     f"in busy tables, the log before {format_ts(self.start_ts)} was not searched "
                     "for signs of rows that it lacks. bkctl undo searches that part too"
                 )

@@ -11,7 +11,7 @@ import contextlib
 import time
 import weakref
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -30,7 +30,7 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unre
 from bkctl.history.sources.time_range import limit_end
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.process.events import Doubt, Listener, Routine
+from bkctl.process.events import Doubt, Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
@@ -51,6 +51,7 @@ from bkctl.source.workers import Executor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
+from bkctl.verdict.notice import Message, Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.meta import BackupFile
@@ -172,11 +173,11 @@ class StoreHistory:
         settled = None if request.cluster is None else request.cluster.settled
         self.has_pd, self.start_ts = settled is not None, start_ts
         self.intact_ts = request.scope.end_ts
-        self.notes: list[str] = []
+        self.notes: list[Message] = []
         self._request, self._context, self._output = request, context, output
         self._now = parse_timestamp("now") if settled is None else settled.ts
         self._wanted_end, self._limit = end_ts, 0
-        self._range: tuple[Scope, list[str]] | None = None
+        self._range: tuple[Scope, list[Message]] | None = None
         self._wants_all = self._is_stale = self._has_released = False
         self._expected: list[KeyRange] = []
         self._portions, self._stack = RecentPortions(), contextlib.ExitStack()
@@ -329,23 +330,24 @@ class StoreHistory:
         self._note(*notes)
         return snapshots
 
-    def _time_range(self, source: StoreSource, *, is_live: bool) -> tuple[Scope, list[str]]:
+    def _time_range(self, source: StoreSource, *, is_live: bool) -> tuple[Scope, list[Message]]:
         """Return the time range to read, and warnings if it may lack requested commits.
 
         `is_live` means that TiKV is running on at least one of the stores.
         """
-        end_ts, notes = self._wanted_end, list[str]()
+        end_ts, notes = self._wanted_end, list[Message]()
         self._wants_all = end_ts is None and not is_live
         if is_live or end_ts is None:
-            end_ts, notes = limit_end(self.start_ts, end_ts, self._now)
+            end_ts, limited = limit_end(self.start_ts, end_ts, self._now)
+            notes += limited
         elif is_in_future(end_ts, time.time()):
             # Stopped stores get no further commits, and their clock may have been ahead.
             note = f"{format_ts(end_ts)} is in the future; the changes end at the last commit"
-            notes.append(Routine(note))
+            notes.append(routine(note))
         self._limit = source.latest_end
         scope = source.consistent(Scope(end_ts, self.start_ts), may_move=self._wanted_end is None)
         if is_live and not self.has_pd and self._now - IN_FLIGHT < scope.end_ts < self._limit:
-            notes.append(Routine("without --pd, commits that are still in progress are left out"))
+            notes.append(routine("without --pd, commits that are still in progress are left out"))
         return scope, notes
 
     def _check_gc(self, stores: Stores) -> None:
@@ -359,14 +361,14 @@ class StoreHistory:
         if hold is not None:
             hold_history(hold, stores.ident.cluster_id, self.intact_ts, has_tidb=has_tidb)
 
-    def _note(self, *notes: str) -> None:
+    def _note(self, *notes: Message) -> None:
         self.notes += [each for each in dict.fromkeys(notes) if each not in self.notes]
 
 
-def _describe_no_safe_point(snapshots: StoreSnapshots) -> str:
+def _describe_no_safe_point(snapshots: StoreSnapshots) -> Message:
     """Return the note for stores without a GC safe point, which TiDB records before each GC."""
     if next(iter(snapshots.missing(TIDB_KEYS)), None) is None:
-        return Routine("the stores record no GC safe point, so TiDB has not run GC yet")
+        return routine("the stores record no GC safe point, so TiDB has not run GC yet")
     return Doubt(
         "the stores record no GC safe point and lack some Regions, so it is unknown whether GC "
         "has removed changes; add the other stores, --gc-safe-point or --pd"
@@ -390,7 +392,7 @@ def store_history(
     executor: Executor,
     start_ts: int,
     end_ts: int | None,
-    notify: Callable[[str], None],
+    notify: Notify,
     intact_ts: int = 0,
 ) -> Iterator[StoreHistory]:
     """Yield the history in the stores of `request`, whose scope is ignored.

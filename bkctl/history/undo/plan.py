@@ -55,8 +55,8 @@ from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, S
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
-from bkctl.process.events import Routine
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.verdict.notice import Message, routine
 
 _POSSIBLE_KEY = "a later transaction may have moved a row in conflict to this key"
 _TWO_READINGS = (
@@ -68,7 +68,7 @@ _ONLY_LOCKED = (
     "--ignore-locks reverts the rows that were only locked later; add it if no client meant to "
     "keep their values, as after SELECT ... FOR UPDATE"
 )
-_ASSUMED = Routine('the lines that start with "assumed" say what the stored data cannot prove')
+_ASSUMED = routine('the lines that start with "assumed" say what the stored data cannot prove')
 _MOST_NAMES = 3
 # Looking up the member of an enum is slow in a loop over rows.
 _SELECTED, _GUARD = Author.SELECTED, Action.GUARD
@@ -100,7 +100,7 @@ def plan_undo(
     if internal := [name for name, parts in surveyed.items() if _is_internal(parts, wanted)]:
         surveyed = {name: parts for name, parts in surveyed.items() if name not in internal}
         plan.notes.append(
-            Routine(
+            routine(
                 f"TiDB's internal tables, such as {internal[0]}, are not reverted; "
                 "--filter selects such a table only by its exact name"
             )
@@ -124,7 +124,7 @@ def plan_undo(
                 plan.remaining.append((name, found.successor))
             if reload := RELOADS.get(name.lower()):
                 plan.reloads[name] = reload
-                plan.notes.append(Routine(f"the undo ends with {reload}, which TiDB requires"))
+                plan.notes.append(routine(f"the undo ends with {reload}, which TiDB requires"))
     plan.is_of_one_transaction = len(request.txns) == 1
     # A restore has no trace of a DELETE.
     if restored_ts and not plan.left_out and not request.txns:
@@ -161,7 +161,7 @@ class _Planner:
             plan.database.executescript(module.SCHEMA)
         self._parent_locks = ParentLocks(plan.database)
         self._column_changes: dict[str, ColumnChanges] = {}
-        self._hints: dict[str, set[str]] = defaultdict(set)
+        self._hints: dict[str, set[Message]] = defaultdict(set)
         self._dependencies = Dependencies(plan.database)
         self._whereabouts = Whereabouts(plan.database)
         self._statements: dict[str, TableStatements] = {}
@@ -210,7 +210,7 @@ class _Planner:
             plan.add_remark(Assumption(name, None, NOT_RESTORED))
         if plan.counts[name]["insert"] and (added := sql.column_history.added):
             plan.notes.append(
-                Routine(
+                routine(
                     f"table {name}: deleted rows are restored with the default in the columns "
                     f"that were added since ({', '.join(each.name.text for each in added)})"
                 )

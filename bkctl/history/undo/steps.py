@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from bkctl.history.scratch import Inserter
 from bkctl.history.undo.marks import MARK_SETTINGS
 from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
+from bkctl.verdict.notice import Message
 
 _USUAL = f"sql_mode = '{STRICT_MODE}', time_zone = '{UTC}'"
 RESET_SETTINGS = f"SET {_USUAL}"
@@ -197,7 +198,7 @@ class UndoPlan:
         """The names of tables with damage that outlasts the undo, each with a description."""
         self.reloads: dict[str, str] = {}
         """The statement that makes TiDB use a system table's reverted rows, by the table's name."""
-        self.notes: list[str] = []
+        self.notes: list[Message] = []
         self.is_from_backups = self.is_of_one_transaction = False
         self.is_busy = False
         """Whether clients kept writing to the tables, or related ones, up to the history's end."""

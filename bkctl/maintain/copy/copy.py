@@ -29,6 +29,7 @@ from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import DeniedError, NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import open_storage
+from bkctl.verdict.notice import Message, Notify
 from bkctl.verify.files.file import Finding
 
 _FOLDER = "bkctl-copy-"
@@ -75,7 +76,7 @@ class CopyResult(Struct, frozen=True):
 
     backups: tuple[Copied, ...]
     seconds: float
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Message, ...] = ()
     doubts: tuple[str, ...] = ()
 
     @property
@@ -109,7 +110,7 @@ def copy(
     request: CopyRequest,
     advance: Advance = lambda progress: None,
     is_cancelled: Callable[[], bool] = lambda: False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
 ) -> CopyResult:
     """Copy the backups that the target does not have, and return the result for each.
 

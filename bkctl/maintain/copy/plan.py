@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
@@ -18,6 +18,7 @@ from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec
+from bkctl.verdict.notice import Message, Notify
 
 _CHUNK = 1 << 20
 
@@ -71,7 +72,7 @@ class CopyPlan(Struct, frozen=True):
     bases: tuple[tuple[str, str], ...] = ()
     left_out: tuple[tuple[str, str], ...] = ()
     damaged: Mapping[str, str] = MappingProxyType({})
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Message, ...] = ()
     witnesses: Mapping[str, BackupSummary] = MappingProxyType({})
     doubts: tuple[str, ...] = ()
 
@@ -152,7 +153,7 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
 
 
 def _doubts(
-    catalog: Catalog, request: CopyRequest, chosen: Iterable[BackupSummary], warnings: list[str]
+    catalog: Catalog, request: CopyRequest, chosen: Iterable[BackupSummary], warnings: list[Message]
 ) -> Iterator[str]:
     if suspect := next((each for each in chosen if each.name in catalog.suspects), None):
         yield (
@@ -174,7 +175,7 @@ def is_repository(target: Storage) -> bool:
 
 
 def _damage_in_target(
-    target: Storage, catalog: Catalog, names: Collection[str], warn: Callable[[str], None]
+    target: Storage, catalog: Catalog, names: Collection[str], warn: Notify
 ) -> dict[str, str]:
     """Return a message, by name, for each of these copies whose files are known to be corrupt."""
     if not names:
@@ -194,7 +195,7 @@ def _damage_in_target(
     }
 
 
-def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[str, ...]:
+def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[Message, ...]:
     if LATEST not in request.names:
         return catalog.access_warnings
     latest = catalog.chains.find(LATEST, store_id=request.store_id)

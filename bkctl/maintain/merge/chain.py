@@ -40,6 +40,10 @@ from bkctl.storage.base import Storage, UnreadableFileError
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.user_data import unmarked
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Level
+from bkctl.verdict.notice import Message, Notice
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
@@ -90,7 +94,7 @@ class MergeChain(Struct, frozen=True):
     stopped: bool = False
     excluded: KeySet = NO_KEYS
     samples: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Message, ...] = ()
     keyspaces: tuple[Keyspace, ...] = ()
     contents: tuple[ContentDigest, ...] = ()
     is_doubted: bool = False
@@ -203,9 +207,9 @@ def read_chain(
         loaded.keyspaces,
         loaded.links[-1].contents,
         bool(catalog.chains.doubt(backups[-1])),
-        next((reason for _, reason in gate.overrules.passed), ""),
-        next(iter(gate.doubts), "").partition(". ")[0],
-        tuple(sorted(gate.minority)),
+        _first_finding(gate.verdict, Level.WRONG),
+        _first_finding(gate.verdict, Level.SUSPECTED),
+        tuple(sorted(gate.verdict.minority)),
     )
 
 
@@ -290,3 +294,11 @@ def _check_families(files: Sequence[LayeredFile], known: Sequence[str]) -> Itera
                 f"column family {file.planned.family!a} is not valid in a transactional backup"
             )
             yield Finding(file.planned.shown_name, None, problem)
+
+
+def _first_finding(verdict: Verdict, level: Level) -> str:
+    """Return the first finding of `level` for the report, without another backup's name."""
+    for each in (each for each in verdict.notices if each.level is level):
+        values = {**each.values, "alternative": ""}
+        return unmarked(str(Notice(each.kind, values))).rstrip(". ")
+    return ""

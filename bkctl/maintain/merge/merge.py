@@ -58,6 +58,7 @@ from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.base import Storage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -126,7 +127,7 @@ def merge(
     request: MergeRequest,
     listener: Listener,
     is_cancelled: Callable[[], bool] = lambda: False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
     executor: Executor | None = None,
     hosts: BackupHosts | None = None,
 ) -> MergeResult:

@@ -57,6 +57,7 @@ from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
+from bkctl.verdict.notice import Message
 
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
@@ -112,7 +113,7 @@ class ReplayedBackup(Struct, frozen=True):
     gaps: tuple[LogGap, ...] = ()
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
     passed_over: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Message, ...] = ()
     seconds: float = 0.0
     cross_check: CrossCheck = CrossCheck()
 

@@ -9,19 +9,19 @@ from __future__ import annotations
 from bkctl.errors import DamagedBackupError
 from bkctl.keys import KeySet
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.process.events import Routine
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.tidb.tablecodec import table_of, table_prefix
+from bkctl.verdict.notice import Message, routine
 
 # The rest of a table is read only if it is in fewer parts, so that a lookup stays quick.
 MOST_CHECKED_PARTS = 100
-_UNCHECKED = Routine(
+_UNCHECKED = routine(
     "only a part of a busy table is read, so the key ranges in the log's metadata were not "
     "checked; they have no checksum. bkctl verify --level deep checks them"
 )
 
 
-def check_cut_tables(window: LogWindow, keys: KeySet) -> list[str]:
+def check_cut_tables(window: LogWindow, keys: KeySet) -> list[Message]:
     """Check the parts beside `keys` in the tables that these cut, or return a note instead."""
     edges = (key for each in keys.ranges for key in (each.start_key, each.end_key))
     cut = {id for key in edges if (id := table_of(key)) and key != table_prefix(id)}

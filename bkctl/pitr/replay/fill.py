@@ -51,6 +51,7 @@ from bkctl.tidb.tablecodec import META_KEYS, RECORD_SIZE, TablePart, string_key
 from bkctl.tidb.values.column_fit import fits, is_narrowed, may_be_misread, shown_values
 from bkctl.tidb.values.decode_column import REALS
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
+from bkctl.verdict.notice import Message
 
 NAME_PREFIX = "filled-"
 # TiDB takes the IDs of tables and DDL jobs from this counter, and has taken more since the older
@@ -198,7 +199,7 @@ class Filled(Struct, frozen=True):
 
     storage: StorageSpec
     name: str
-    warnings: tuple[str, ...]
+    warnings: tuple[Message, ...]
 
 
 @contextmanager

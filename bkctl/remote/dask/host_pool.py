@@ -27,6 +27,7 @@ from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.worker.messages import RangeJob
 from bkctl.storage.base import Storage, map_concurrently
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.verdict.notice import Notify
 
 CHECK_SECONDS = 45.0
 """How long a host may take to show that it reaches a storage or a cluster."""
@@ -90,7 +91,7 @@ class HostPool:
         scheduler: Scheduler,
         stores: Sequence[ClusterStore],
         storage_for: StorageFor,
-        warn: Callable[[str], None],
+        warn: Notify,
         work_dir: Path | None = None,
         *,
         is_low_priority: bool = True,

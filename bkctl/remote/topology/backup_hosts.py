@@ -9,9 +9,9 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
-from bkctl.process.events import Routine
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool
@@ -32,7 +32,7 @@ class BackupHosts:
     def __init__(
         self,
         start: Callable[[], contextlib.AbstractContextManager[HostPool]],
-        notify: Callable[[str], None],
+        notify: Notify,
     ) -> None:
         """Store `start`, the function that starts the hosts' workers when they are needed.
 
@@ -99,7 +99,7 @@ class BackupHosts:
     def _give_up(self, obstacle: str, *, is_routine: bool = False) -> None:
         self._obstacle = obstacle
         message = f"the backup is read on this machine, because {obstacle}"
-        self._notify(Routine(message) if is_routine else message)
+        self._notify(routine(message) if is_routine else message)
         self.close()
 
     def note_local_work(self, reason: str) -> None:

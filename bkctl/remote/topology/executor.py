@@ -28,6 +28,7 @@ from bkctl.remote.topology.topology_file import Host, Instance, Topology
 from bkctl.storage.relay import RelayServer
 from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
+from bkctl.verdict.notice import Notify
 
 _MODULES_BY_SCHEME = {"s3": ("botocore",), "azblob": ("azure.storage.blob", "azure.identity")}
 # As in br, the hosts get the storage credentials of the machine on which the command runs.
@@ -82,7 +83,7 @@ class TopologyExecutor(DaskExecutor):
         scheduler: Scheduler,
         stores: Sequence[ClusterStore],
         relay: RelayServer,
-        warn: Callable[[str], None],
+        warn: Notify,
         skipped: int = 0,
         if_running: Sequence[Callable[[], None]] = (),
     ) -> None:
@@ -209,7 +210,7 @@ def _is_shared(agent: RemoteAgent, folder: Path) -> bool:
 @contextlib.contextmanager
 def topology_executor(
     cluster: RemoteCluster,
-    warn: Callable[[str], None],
+    warn: Notify,
     storage: StorageSpec | None = None,
     required_modules: Sequence[str] = (),
     other_storage: StorageSpec | None = None,

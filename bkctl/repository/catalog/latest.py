@@ -7,9 +7,9 @@ from itertools import combinations, permutations
 from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.repository.backup_dir.table_scope import describe_tables
 from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
@@ -161,16 +161,18 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
             )
 
 
-def cluster_warnings(chosen: BackupSummary, oldest_first: Sequence[BackupSummary]) -> Iterator[str]:
+def cluster_warnings(
+    chosen: BackupSummary, oldest_first: Sequence[BackupSummary]
+) -> Iterator[Message]:
     """Yield a warning if a backup of another cluster could have been chosen.
 
-    It is `Routine` if the chosen cluster has replaced the others, as after a rescue.
+    It is routine if the chosen cluster has replaced the others, as after a rescue.
     """
     cluster_id = chosen.facts.cluster_id
     others = [each for each in oldest_first if each.facts.cluster_id not in (None, cluster_id)]
     if cluster_id and others:
         is_successor = {e.facts.cluster_id for e in others} <= replaced_clusters(oldest_first)
-        yield (Routine if is_successor else str)(
+        yield (routine if is_successor else str)(
             f"using backup {chosen.name} of cluster {cluster_id}. The repository also has backups "
             f"of cluster {others[-1].facts.cluster_id}; to use the last backup of that cluster, "
             f"specify {others[-1].name}"

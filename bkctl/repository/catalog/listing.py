@@ -54,6 +54,7 @@ from bkctl.repository.catalog.summary import (
     summarize_unreadable,
 )
 from bkctl.storage.base import DeniedError, ObjectInfo, Storage, UnavailableError, read_many
+from bkctl.verdict.notice import Message
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
@@ -200,7 +201,7 @@ class Catalog(Struct, frozen=True):
         *,
         store_id: int | None = None,
         tables: TableFilter | None = None,
-    ) -> tuple[str, ...]:
+    ) -> tuple[Message, ...]:
         """Return warnings about `chosen`; for a named one, only about itself and access.
 
         The warnings name its known corruption, backups that cannot be read, backups of other data,

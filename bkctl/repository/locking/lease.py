@@ -26,7 +26,6 @@ from msgspec.structs import replace
 
 from bkctl.errors import RepositoryLockedError, StorageError
 from bkctl.process import idle
-from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.owner import Holder, Life, format_time, parse_holder, this_process
 from bkctl.storage.base import (
@@ -36,6 +35,7 @@ from bkctl.storage.base import (
     NotFoundError,
     Storage,
 )
+from bkctl.verdict.notice import Notify, routine
 
 ADVICE = "; try again when that run has ended"
 _MAX_LOCK_BYTES = 64 << 10
@@ -92,7 +92,7 @@ class RepositoryLock:
         storage: Storage,
         command: str,
         timing: Timing,
-        notify: Callable[[str], None],
+        notify: Notify,
         of: Lockable | None = None,
     ) -> None:
         self.timing, self.of = timing, of or WHOLE_REPOSITORY
@@ -222,7 +222,7 @@ class RepositoryLock:
     def _heartbeat_has_stopped(self, holder: Holder, seen: bytes) -> bool:
         timing = self.timing
         self._notify(
-            Routine(
+            routine(
                 f"{self._storage.url}: the lock of {holder.describe()} looks stale; watching it "
                 f"for {timing.dead_after:.0f} s before taking it over"
             )

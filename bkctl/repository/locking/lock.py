@@ -26,7 +26,6 @@ from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, RepositoryLockedError, StorageError
 from bkctl.process import progress
-from bkctl.process.events import Routine
 from bkctl.repository.backupmeta.names import LOCKS_FOLDER, REPOSITORY_LOCK_NAME
 from bkctl.repository.locking.lease import ADVICE, WHOLE_REPOSITORY
 from bkctl.repository.locking.lease import Lockable as Lockable
@@ -34,6 +33,7 @@ from bkctl.repository.locking.lease import LockLostError as LockLostError
 from bkctl.repository.locking.lease import RepositoryLock as RepositoryLock
 from bkctl.repository.locking.lease import Timing as Timing
 from bkctl.storage.base import DeniedError, NotFoundError, Storage
+from bkctl.verdict.notice import Message, Notify, routine
 
 _TRIES = 10
 _MAX_SLEEP = 1.0
@@ -62,7 +62,7 @@ def pins_and_tags_lock() -> Lockable:
     return Lockable(name, "the repository", REPOSITORY_LOCK_NAME)
 
 
-def _say_nothing(message: str) -> None:
+def _say_nothing(message: Message) -> None:
     del message
 
 
@@ -72,7 +72,7 @@ def repository_lock(
     command: str,
     *,
     timing: Timing | None = None,
-    notify: Callable[[str], None] = _say_nothing,
+    notify: Notify = _say_nothing,
     of: Lockable = WHOLE_REPOSITORY,
     wait: float = 0.0,
     is_cancelled: Callable[[], bool] = lambda: False,
@@ -123,7 +123,7 @@ class LockAcquirer:
         storage: Storage,
         command: str,
         timing: Timing,
-        notify: Callable[[str], None],
+        notify: Notify,
         lock: RepositoryLock,
     ) -> None:
         self._storage, self._command, self._timing = storage, command, timing
@@ -144,7 +144,7 @@ class LockAcquirer:
                     raise
                 if not has_notified:
                     self._notify(
-                        Routine(
+                        routine(
                             f"{str(locked_error).removesuffix(ADVICE)}; waiting "
                             f"{seconds_left:.0f} s at most"
                         )
@@ -196,7 +196,7 @@ class _HeartbeatThread(threading.Thread):
     Using a thread keeps slow storage from delaying the run's work or its exit.
     """
 
-    def __init__(self, lock: RepositoryLock, notify: Callable[[str], None]) -> None:
+    def __init__(self, lock: RepositoryLock, notify: Notify) -> None:
         super().__init__(name="repository-lock", daemon=True)
         self._lock, self._notify = lock, notify
         self._stopped = threading.Event()

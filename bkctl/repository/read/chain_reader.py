@@ -64,6 +64,7 @@ from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMA_KEYS
+from bkctl.verdict.notice import Message
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -113,7 +114,7 @@ class ChainReader:
         chain: LoadedChain,
         cipher: Cipher | None = None,
         passed_over: tuple[str, ...] = (),
-        warnings: tuple[str, ...] = (),
+        warnings: tuple[Message, ...] = (),
         catalog: Catalog | None = None,
     ) -> None:
         chain.require_key()
@@ -165,7 +166,7 @@ class ChainReader:
                 yield from ((each.key, each.value) for each in batch.versions())
 
     @property
-    def all_warnings(self) -> list[str]:
+    def all_warnings(self) -> list[Message]:
         """All warnings about backups that were skipped when this backup chain was chosen."""
         return [*map(skipped_warning, self.passed_over), *self.warnings]
 

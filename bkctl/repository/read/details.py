@@ -23,6 +23,7 @@ from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.tidb.schema.table_names import TableNames
+from bkctl.verdict.notice import Message
 
 _LARGEST = 10
 
@@ -58,7 +59,7 @@ class BackupDetails(Struct, frozen=True):
     table_format: TableFormat | None
     format_remark: str
     tables: TableNames | None = None
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Message, ...] = ()
 
 
 def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> BackupDetails:

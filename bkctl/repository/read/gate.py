@@ -1,25 +1,16 @@
-"""Decide from what bkctl has recorded whether a command may use a backup chain's data.
-
-    known about the keys that are read                  result
-    no HMAC, and not adopted (only with a key)          refused with 5, or 8 if that is overruled
-    a check has found wrong data                        refused with 5, or 8 if that is overruled
-    the data may be wrong, or is not the newest         8
-    writes may be missing                               8
-    the data was read without a Raft quorum             7
+"""Find what is recorded about a backup chain, and bring it to the verdict of a run.
 
 Corrupt files need no gate, because every read checks them again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import DamagedBackupError, WrongBackupError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.backup_dir.report import LATER_COMMITS, LATER_WRITES
 from bkctl.repository.backupmeta.authenticated_meta import Trust
@@ -32,39 +23,22 @@ from bkctl.repository.catalog.latest import MayBeNewer, series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog, skipped_warning
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.restore_checks import missing_data
-from bkctl.repository.overrules import Overrule, Overrules
 from bkctl.storage.base import DeniedError, NotFoundError
 from bkctl.storage.url import open_storage, split_url
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.summary import BackupSummary
     from bkctl.storage.url import StorageSpec
 
-_MINORITY, _UNCERTAIN = 7, 8
-
-
-class _Flaw(Struct, frozen=True):
-    keys: KeySet
-    message: str
-    is_certain: bool = False
-
 
 class ReadGate:
-    """Admits the chains that one run reads, and keeps what decides its exit code.
+    """Admits the chains that one run reads, and keeps what its summary must say about them."""
 
-    `warn` gets an event name and a message. A run that `only_shows` data is never refused.
-    """
-
-    def __init__(
-        self,
-        overrules: Overrules | None = None,
-        warn: Callable[[str, str], None] = lambda event, message: None,
-        *,
-        only_shows: bool = False,
-    ) -> None:
-        self.overrules, self._warn, self._only_shows = overrules or Overrules(), warn, only_shows
-        self.doubts: list[str] = []
-        self.minority: set[int] = set()
+    def __init__(self, verdict: Verdict | None = None) -> None:
+        self.verdict = verdict or Verdict()
         self._authenticated: set[tuple[str, bytes]] = set()
         self._unauthenticated: dict[str, None] = {}
         self._renamed: dict[str, tuple[str, int]] = {}
@@ -106,10 +80,8 @@ class ReadGate:
             return
         for each in backups:
             if adoption_id(each.backup_dir, each.stored.sha256) not in adopted:
-                refusal = DamagedBackupError(f"backup {each.name} is refused: {NOT_ADOPTED}")
-                if self._only_shows and Overrule.FINDINGS not in self.overrules:
-                    raise refusal
-                self.overrules.refuse(Overrule.FINDINGS, refusal)
+                values = {"backup": each.name, "reason": NOT_ADOPTED}
+                self.verdict.admit([Notice(Kind.NOT_ADOPTED, values)])
 
     def admit(
         self,
@@ -123,26 +95,13 @@ class ReadGate:
         `catalog` is that of `spec`, if it has been read.
         """
         self.authenticate(spec, chain, catalog)
-        stored = _stored(chain)
-        catalog = _catalog_of(spec, stored[0], catalog)
-        for flaw in _flaws(chain, stored, catalog):
-            if flaw.keys & keys:
-                advice = _advice(chain.summary(stored[-1]), catalog)
-                if flaw.is_certain and not self._only_shows:
-                    self.overrules.refuse(Overrule.FINDINGS, WrongBackupError(flaw.message), advice)
-                else:
-                    self.doubt("wrong_data", f"{flaw.message}. {advice}")
+        self.verdict.admit(findings_of(spec, chain, catalog), keys)
         for name, regions in minority_regions(chain, keys):
-            if not self.minority:
-                self._warn(
-                    "minority",
-                    f"backup {name} read some of these keys without a Raft quorum (a majority of "
-                    "voters), so acknowledged writes may be missing; back up the cluster's other "
-                    "stores too if you have them",
-                )
-            self.minority |= regions
+            if not self.verdict.minority:
+                self.verdict.admit([Notice(Kind.NO_QUORUM, {"backup": name})])
+            self.verdict.minority |= regions
 
-    def note_choice(self, passed_over: Iterable[str], warnings: Iterable[str]) -> None:
+    def note_choice(self, passed_over: Iterable[str], warnings: Iterable[Message]) -> None:
         """Record a doubt for each skipped backup that may be newer than the chosen one."""
         for name in passed_over:
             self.doubt("damaged_backup", skipped_warning(name))
@@ -172,21 +131,13 @@ class ReadGate:
             self.doubt("incomplete", f"{missing}; use another backup if you have one")
 
     def doubt(self, event: str, message: str) -> None:
-        """Warn once, and let the run end with 8."""
-        if message not in self.doubts:
-            self.doubts.append(message)
-            self._warn(event, message)
-
-    def exit_code(self, code: int = 0) -> int:
-        """Return the exit code of a run that would otherwise end with `code`."""
-        if code in (0, _MINORITY) and (self.doubts or self.overrules.passed):
-            return _UNCERTAIN
-        return code or (_MINORITY if self.minority else 0)
-
-    def fields(self) -> dict[str, object]:
-        """Return the non-empty JSON fields `overruled`, `doubts` and `minority`."""
-        own = {"doubts": self.doubts, "minority": sorted(self.minority)}
-        return self.overrules.fields() | {name: each for name, each in own.items() if each}
+        """TEMPORARY: each caller gets a kind of its own."""
+        kind = {
+            "scope": Kind.UNTYPED_SCOPE,
+            "gaps": Kind.UNTYPED_GAPS,
+            "damaged_backup": Kind.UNTYPED_SKIPPED,
+        }
+        self.verdict.admit([Notice(kind.get(event, Kind.UNTYPED_DOUBT), {"text": message})])
 
     def origin_fields(self) -> dict[str, object]:
         """Return the non-empty JSON fields `unauthenticated` and `renamed`."""
@@ -250,46 +201,54 @@ def _catalog_of(
     return catalog or read_catalog(storage, trusts_cache=True, may_be_brief=True)
 
 
-def _flaws(chain: LoadedChain, stored: Sequence[LoadedBackup], catalog: Catalog) -> Iterator[_Flaw]:
+def findings_of(spec: StorageSpec, chain: LoadedChain, catalog: Catalog | None) -> list[Notice]:
+    """Return what checks have recorded against a chain in `spec`, whose `catalog` may be known."""
+    stored = _stored(chain)
+    catalog = _catalog_of(spec, stored[0], catalog)
+    if not (found := list(_findings(chain, stored, catalog))):
+        return []
+    alternative = {"alternative": _alternative(chain.summary(stored[-1]), catalog)}
+    return [replace(each, values={**each.values, **alternative}) for each in found]
+
+
+def _findings(
+    chain: LoadedChain, stored: Sequence[LoadedBackup], catalog: Catalog
+) -> Iterator[Notice]:
     """Yield what is recorded against the `stored` backups, which are the first ones of `chain`."""
     hashes = [each.stored.sha256 for each in stored]
     for number, backup in enumerate(stored):
-        for flaw in _own_flaws(backup, catalog, is_newest=backup is stored[-1]):
+        for found in _own_findings(backup, catalog, is_newest=backup is stored[-1]):
             # The keys that a later backup has in full are not read from this one.
             replaced = KeySet.of(k for e in chain.links[number + 1 :] for k in e.in_full.ranges)
-            yield replace(flaw, keys=flaw.keys - replaced)
+            yield replace(found, keys=found.keys - replaced)
     for later in (each for each in catalog.backups if each.facts.doubts_bases):
         line = [each.facts.sha256 in hashes for each in catalog.chains.ancestry(later)]
         if any(line) and not line[0]:
-            yield _Flaw(
-                ALL_KEYS,
-                f"backup {stored[-1].name} may have wrong data: the later backup {later.name} has "
-                "found that their chain differed from TiKV, and no import explains that",
-            )
+            yield Notice(Kind.CHAIN_DIFFERED, {"backup": stored[-1].name, "later": later.name})
             return
 
 
-def _own_flaws(backup: LoadedBackup, catalog: Catalog, *, is_newest: bool) -> Iterator[_Flaw]:
-    def flaw(keys: KeySet, what: str, is_certain: bool) -> _Flaw:
-        verdict = "found wrong data in" if is_certain else "found that there may be wrong data in"
-        return _Flaw(keys, f"an earlier check {verdict} backup {backup.name}: {what}", is_certain)
+def _own_findings(backup: LoadedBackup, catalog: Catalog, *, is_newest: bool) -> Iterator[Notice]:
+    def notice(keys: KeySet, what: str, is_certain: bool) -> Notice:
+        kind = Kind.WRONG_DATA if is_certain else Kind.UNDECIDED_DIFFERENCE
+        return Notice(kind, {"backup": backup.name, "finding": what}, keys)
 
     if (found := backup.report and backup.report.confirmation) and found.difference:
-        yield flaw(ALL_KEYS, found.difference, not found.is_undecided)
+        yield notice(ALL_KEYS, found.difference, not found.is_undecided)
     for summary in catalog.backups:
         if summary.facts.sha256 != backup.stored.sha256:
             continue
         if summary.name in catalog.suspects:
-            yield _Flaw(ALL_KEYS, f"backup {backup.name} may have findings that cannot be read")
+            yield Notice(Kind.UNREADABLE_FINDINGS, {"backup": backup.name})
         for each in summary.findings:
             if each.kind is FindingKind.LOG and summary.facts.br_tables is not None:
                 continue  # TiKV itself has written br's backup, so the log is what lacks data.
             if each.is_difference or (is_newest and each.kind is FindingKind.ROWS):
                 is_certain = each.kind is FindingKind.STORE and not each.is_undecided
-                yield flaw(KeySet((each.keys,)), each.message, is_certain)
+                yield notice(KeySet((each.keys,)), each.message, is_certain)
 
 
-def _advice(backup: BackupSummary, catalog: Catalog) -> str:
+def _alternative(backup: BackupSummary, catalog: Catalog) -> str:
     """Name the newest backup of the same data that has no finding."""
     chains, facts = catalog.chains, backup.facts
     clean = [

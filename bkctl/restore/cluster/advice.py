@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from msgspec import Struct
 
@@ -15,6 +15,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.security import Tls
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.verdict.notice import Notify
 
 _SILENT = ("Disconnected", "Down")
 _SCHEMAS = ("--start-key", "6D", "--end-key", "6E")
@@ -88,7 +89,7 @@ def how_to_resume(what: RestoreRequest, plan: RestorePlan) -> str:
 
 
 def warn_of_stopped_stores(
-    pd: str, tls: Tls | None, warn: Callable[[str], None], failure: BaseException | None = None
+    pd: str, tls: Tls | None, warn: Notify, failure: BaseException | None = None
 ) -> None:
     """Print the remedy for stores that are down, before a restore or after its `failure`."""
     if failure is not None and not isinstance(failure, ClusterError):

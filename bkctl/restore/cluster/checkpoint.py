@@ -37,6 +37,7 @@ from bkctl.restore.plan import RestorePlan
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.noop import NoopStorage
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -266,7 +267,7 @@ def open_checkpoint[State](
     digest: str,
     subject: CheckpointSubject,
     kind: type[State],
-    warn: Callable[[str], None] | None,
+    warn: Notify | None,
     *,
     resumes: bool,
     is_optional: bool = False,
@@ -335,7 +336,7 @@ def _default_place() -> StorageSpec:
 
 
 def open_file_checkpoint(
-    cluster_id: int, plan: RestorePlan, request: ClusterRequest, warn: Callable[[str], None] | None
+    cluster_id: int, plan: RestorePlan, request: ClusterRequest, warn: Notify | None
 ) -> AbstractContextManager[Checkpoint[Numbers]]:
     """Open the checkpoint of `restore --pd`, which lists the ingested files by number.
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import fcntl
 import math
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -35,6 +35,7 @@ from bkctl.repository.locking.owner import parse_holder, this_process
 from bkctl.storage.base import ChangedError, NotFoundError, Storage
 from bkctl.storage.durable import make_directories
 from bkctl.storage.url import OpenedStorage, StorageSpec
+from bkctl.verdict.notice import Notify
 
 _MAX_LOCK_BYTES = 64 << 10
 _storage = OpenedStorage()
@@ -77,7 +78,7 @@ def checkpoint_lock(
     storage: Storage,
     folder: Path | None,
     name: str,
-    warn: Callable[[str], None],
+    warn: Notify,
     *,
     is_shared: bool,
 ) -> Iterator[RepositoryLock]:

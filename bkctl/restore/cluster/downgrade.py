@@ -10,16 +10,17 @@ from collections.abc import Iterator
 
 from bkctl.clients.release import Version, format_version
 from bkctl.errors import UsageError
-from bkctl.repository.overrules import Overrule, Overrules
 from bkctl.restore.cluster.bootstrap import earliest_release
 from bkctl.tidb.schema.meta_reader import Document, Records, SchemaReader, objects_in
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Overrule
 
 _NON_UNIQUE_GLOBAL, _GLOBAL_VERSION_1, _PARTIAL = (8, 5, 4), (8, 5, 6), (8, 5, 7)
 
 
 def check_downgrade(
-    records: Records, bootstrap_version: int, tikv: Version | None, overrules: Overrules
+    records: Records, bootstrap_version: int, tikv: Version | None, verdict: Verdict
 ) -> str:
     """Raise UsageError if the cluster lacks something that the schemas in `records` use.
 
@@ -47,7 +48,7 @@ def check_downgrade(
         f"{format_version(needed)} or later"
     )
     if lacked:
-        overrules.refuse(
+        verdict.refuse(
             Overrule.DOWNGRADE,
             UsageError(f"{facts}; after that downgrade, TiDB would misread {lacked}"),
             f"First {upgrade}; or start TiDB, and restore the tables with --tidb HOST:4000",

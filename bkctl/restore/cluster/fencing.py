@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from bkctl.clients.etcd import leases
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
-from bkctl.process.events import Routine
 from bkctl.restore.cluster.checkpoint import Checkpoint
+from bkctl.verdict.notice import Notify, routine
 
 LEASE_SECONDS = 60
 _RENEWAL_SECONDS = 5.0
@@ -31,9 +31,7 @@ _MOST_WAITING_SECONDS = 5 * LEASE_SECONDS
 class Fence:
     """Manages the PD leases that hosts need to write, and records them in the checkpoint."""
 
-    def __init__(
-        self, pd: PdClient, checkpoint: Checkpoint[Any], warn: Callable[[str], None]
-    ) -> None:
+    def __init__(self, pd: PdClient, checkpoint: Checkpoint[Any], warn: Notify) -> None:
         self._pd, self._checkpoint, self._warn = pd, checkpoint, warn
 
     @contextmanager
@@ -72,7 +70,7 @@ class Fence:
             return
         until = time.monotonic() + _MOST_WAITING_SECONDS
         if (left := leases.seconds_left(pd, lease)) > 1:
-            self._warn(Routine(f"waiting {left} s until {holders} can no longer write"))
+            self._warn(routine(f"waiting {left} s until {holders} can no longer write"))
         while left >= 0:
             if time.monotonic() > until:
                 raise ClusterError(

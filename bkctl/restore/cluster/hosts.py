@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bkctl.clients.tikv import StoreClient
-from bkctl.process.events import Routine
 from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import Emitted
 from bkctl.remote.dask.messages import Refused
@@ -30,6 +29,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.security import SentTls
 from bkctl.source.workers import StoreJob
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.remote.dask.host_pool import HostPool
@@ -104,7 +104,7 @@ def choose_route(
     stores: StoreClient,
     layout: Layout,
     fence: Fence,
-    warn: Callable[[str], None],
+    warn: Notify,
 ) -> tuple[ReadPlace, HostWork | None]:
     """Decide whether the cluster's hosts or this machine read the backup and upload its data.
 
@@ -133,5 +133,5 @@ def choose_route(
         return ReadPlace(pool.hosts, reason), work
     pool.close()
     message = f"the data passes through this machine, because {reason}"
-    warn(f"{message}; fix that for a faster restore" if problem else Routine(message))
+    warn(f"{message}; fix that for a faster restore" if problem else routine(message))
     return ReadPlace(reason=reason), None

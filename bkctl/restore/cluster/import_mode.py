@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from bkctl.clients.ingest.importing import import_mode
@@ -11,6 +11,7 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.keys import KeyRange
 from bkctl.process import interrupts
 from bkctl.restore.cluster.request import ClusterRequest
+from bkctl.verdict.notice import Notify
 
 
 @contextmanager
@@ -18,7 +19,7 @@ def undisturbed(
     stores: StoreClient,
     request: ClusterRequest,
     windows: Sequence[KeyRange],
-    warn: Callable[[str], None],
+    warn: Notify,
     *,
     is_in_use: bool,
 ) -> Iterator[None]:

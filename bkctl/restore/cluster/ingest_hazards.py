@@ -18,7 +18,6 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import ScanRequest
 from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
-from bkctl.repository.overrules import Overrule, Overrules
 from bkctl.restore.cluster.preflight import Layout, Reader, has_other_data
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.subscribers import (
@@ -32,6 +31,8 @@ from bkctl.restore.cluster.subscribers import (
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, TableIds
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.restore_marks import mark_range
+from bkctl.verdict.decision import Verdict, way_out
+from bkctl.verdict.kinds import Overrule
 
 _RESTORED = "the restored rows"
 
@@ -81,19 +82,15 @@ def find_unlisted(request: ClusterRequest, found: Subscribers) -> Iterator[Hazar
             yield Hazard(kind, f"any {name} that PD does not list", harm)
 
 
-def refuse_ingestion(
-    hazards: Iterable[Hazard], overrules: Overrules, what: str, advice: str
-) -> None:
+def refuse_ingestion(hazards: Iterable[Hazard], verdict: Verdict, what: str, advice: str) -> None:
     """Raise UsageError, with `advice`, unless all `hazards` of ingesting `what` are overruled."""
     hazards = [*dict.fromkeys(hazards)]
-    if left := [each for each in hazards if each.kind not in overrules]:
-        options = " ".join(dict.fromkeys(f"--overrule {each.kind.value}" for each in left))
+    if left := [each for each in hazards if not verdict.allows(each.kind)]:
         raise UsageError(
-            f"cannot ingest {what}: {'; '.join(each.harm for each in left)}. {advice}. To "
-            f"continue anyway, add {options}"
-        )
+            f"cannot ingest {what}: {'; '.join(each.harm for each in left)}. {advice}"
+        ).advising(way_out(*dict.fromkeys(each.kind for each in left)))
     for each in hazards:
-        overrules.refuse(each.kind, UsageError(f"ingesting {what}, although {each.harm}"))
+        verdict.refuse(each.kind, UsageError(f"ingesting {what}, although {each.harm}"))
 
 
 def check_ingestion(
@@ -125,7 +122,7 @@ def check_ingestion(
         elif not request.into_nonempty:
             hazards = []
         advice = _advise(request, hazards, is_of_tidb=is_of_tidb)
-        refuse_ingestion(hazards, request.what.overrules, "the backup's files", advice)
+        refuse_ingestion(hazards, request.what.verdict, "the backup's files", advice)
     return [describe_bypass(each, _RESTORED) for each in missing]
 
 

@@ -10,7 +10,7 @@ pkg/keyspace/keyspace.go and pkg/id/id.go.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from bkctl.clients.pd_http.keyspace_names import fetch_keyspaces
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
@@ -20,6 +20,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.verdict.notice import Notify
 
 _MAX_SHOWN = 20
 _MANUAL = "docs/restore.md#keyspaces"
@@ -29,7 +30,7 @@ def check_keyspaces(
     request: ClusterRequest,
     chain: ChainReader,
     keys: KeySet,
-    warn: Callable[[str], None],
+    warn: Notify,
     overwritten: Reader | None = None,
 ) -> bool:
     """Raise UsageError if restoring `keys` changes a keyspace that has another name or ID in PD.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 
@@ -15,6 +15,7 @@ from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
 from bkctl.storage.base import NotFoundError
+from bkctl.verdict.notice import Notify
 
 # A table key or a meta key, in an API V2 keyspace or not.
 _TIDB_KEY = re.compile(rb"(x...)?(t[\x80-\x81]|m(.{8}\xff)*.{7}\0[\xf7-\xfe])", re.DOTALL)
@@ -26,9 +27,7 @@ _WARNING = (
 )
 
 
-def warn_of_other_application(
-    chain: ChainReader, keys: KeySet, warn: Callable[[str], None]
-) -> None:
+def warn_of_other_application(chain: ChainReader, keys: KeySet, warn: Notify) -> None:
     """Warn if the chain's data within `keys` is RawKV data, or a sample of it is not TiDB's."""
     if chain.newest[1].is_raw_kv or not all(map(_TIDB_KEY.match, _sample(chain, keys))):
         warn(_WARNING)

@@ -26,7 +26,6 @@ from bkctl.clients.pd_http.pd_config import PdConfig
 from bkctl.clients.release import oldest_version
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.repository.overrules import Overrules
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.cluster.bootstrap import has_other_cluster_id, read_bootstrap_version
@@ -48,6 +47,7 @@ from bkctl.tidb.settings.placement_policies import (
     derive_rules,
 )
 from bkctl.tidb.settings.resource_groups import ResourceGroup
+from bkctl.verdict.decision import Verdict
 
 _RULE_GROUPS_PER_REQUEST = 64
 _NO_RESOURCE_MANAGER = "this cluster's PD has no resource manager, which was added in 6.6"
@@ -113,7 +113,7 @@ class SettingsReport(Struct, frozen=True):
 
 
 def read_settings(
-    chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient, overrules: Overrules
+    chain: ChainReader, windows: Sequence[KeyRange], pd: PdClient, verdict: Verdict
 ) -> ClusterSettings:
     """Read TiDB's resource groups, placement policies and table settings from a backup chain.
 
@@ -129,7 +129,7 @@ def read_settings(
     settings = read_cluster_settings(records)
     try:
         version = read_bootstrap_version(records)
-        if downgrade := check_downgrade(records, version, oldest_version(pd.stores()), overrules):
+        if downgrade := check_downgrade(records, version, oldest_version(pd.stores()), verdict):
             settings.problems.insert(0, downgrade)
         if has_other_cluster_id(records, version, pd.cluster_id):
             update = (

@@ -28,6 +28,7 @@ from bkctl.restore.cluster.bootstrap import BOOTSTRAP_KEY
 from bkctl.restore.plan import RestorePlan
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.restore_marks import mark_range, unfinished_mark
+from bkctl.verdict.notice import Notify
 from bkctl.verify.files.file import DEFAULT, WRITE
 
 # Earlier releases have RocksDB 6.4, which reads SST format versions up to 4. Backups that br or
@@ -182,7 +183,7 @@ def _has_tidb(pd: PdClient) -> bool:
     return any(raw_pages(StoreClient(pd, is_raw=True), WRITE, key, key + b"\xff" * (TS_SIZE + 1)))
 
 
-def warn_of_unknown_release(pd: PdClient, warn: Callable[[str], None]) -> None:
+def warn_of_unknown_release(pd: PdClient, warn: Notify) -> None:
     """Warn if the cluster runs a major version that bkctl does not know."""
     if release := unknown_release(pd.stores()):
         warn(

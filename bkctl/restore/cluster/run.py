@@ -39,7 +39,6 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import RANGE_COST, Advance, FileCounter, as_step
 from bkctl.process import interrupts
-from bkctl.process.events import Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
@@ -87,12 +86,11 @@ from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.restore_marks import RestoreMark, unfinished_mark
 from bkctl.tidb.tablecodec import META_KEYS
+from bkctl.verdict.notice import Notify, routine
 from bkctl.verify.files.file import Finding
 
 _TEMPORARY = "bkctl-restore-"
 _RAW_KEYSPACES = KeyRange(b"r", b"s")
-
-Warn = Callable[[str], None]
 
 
 class ClusterResult(Struct, frozen=True):
@@ -142,7 +140,7 @@ class ClusterResult(Struct, frozen=True):
         return self.settings is not None and bool(self.settings.select(SettingStatus.FAILED))
 
 
-def plan_into_cluster(request: ClusterRequest, warn: Warn) -> ClusterResult:
+def plan_into_cluster(request: ClusterRequest, warn: Notify) -> ClusterResult:
     """Return the result of a dry run of `restore_into_cluster`.
 
     The repository and the cluster are read but not changed. The same errors are raised as for a
@@ -170,7 +168,7 @@ def check_cluster(preview: ClusterRequest, *, dry_run: bool) -> None:
 
 
 def restore_into_cluster(
-    request: ClusterRequest, warn: Warn, advance: Advance = lambda progress: None
+    request: ClusterRequest, warn: Notify, advance: Advance = lambda progress: None
 ) -> ClusterResult:
     """Restore a backup chain into the cluster at `request.pd`, and return the outcome.
 
@@ -201,12 +199,12 @@ class _ClusterRestore:
         plan: RestorePlan,
         storage: Storage,
         stack: ExitStack,
-        warn: Warn | None,
+        warn: Notify | None,
     ) -> None:
         """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
         self._request, self._plan = request, plan
         self._pd = pd = stack.enter_context(PdClient(request.pd, request.tls))
-        self._warn: Warn = warn or (lambda message: None)
+        self._warn: Notify = warn or (lambda message: None)
         check_stores(pd, self._warn)
         self._layout = Layout.of(plan)
         check_layout(pd, self._layout)
@@ -232,7 +230,7 @@ class _ClusterRestore:
         self._settings: SettingsRestore | None = None
         self._has_unfinished_tables = False
         if self._table_ids.has_counter:
-            settings = read_settings(self._chain, self._windows, pd, request.what.overrules)
+            settings = read_settings(self._chain, self._windows, pd, request.what.verdict)
             self._settings = SettingsRestore(settings, pd, PdConfig(request.pd, request.tls))
             self._has_unfinished_tables = bool(settings.unfinished_tables)
         self._checkpoint = stack.enter_context(
@@ -305,7 +303,7 @@ class _ClusterRestore:
         pairs = Reader(self._layout, self._pd, self._pd.tso()).pairs(keys.start_key, keys.end_key)
         return next(pairs, None) is not None
 
-    def prepare(self, warn: Warn) -> None:
+    def prepare(self, warn: Notify) -> None:
         """Check the cluster, and decide whether the hosts load the data, or this machine does.
 
         `warn` receives a message for each log backup task and changefeed that misses the data,
@@ -315,7 +313,7 @@ class _ClusterRestore:
         self._bypassed = self._check_ingestion()
         self._check_space(warn)
         if not self._table_ids.has_ids:
-            tell = warn if self._request.into_nonempty else lambda text: warn(Routine(text))
+            tell = warn if self._request.into_nonempty else lambda text: warn(routine(text))
             warn_of_other_application(self._chain, self._plan.requested, tell)
         if self._table_ids.has_ids and self._table_ids.counted_at:
             self._queued_jobs = describe_queued_jobs(self._chain, KeySet.of(self._windows))
@@ -343,7 +341,7 @@ class _ClusterRestore:
             self._request, self._stores, self._layout, self._windows, self._table_ids
         )
 
-    def _check(self, warn: Warn, is_started: Callable[[], bool]) -> None:
+    def _check(self, warn: Notify, is_started: Callable[[], bool]) -> None:
         """Raise UsageError unless the planned data can safely be restored into the cluster.
 
         `is_started` returns whether an earlier run of this restore did not finish.
@@ -374,7 +372,7 @@ class _ClusterRestore:
                 ) from None
             raise
 
-    def _check_space(self, warn: Warn) -> None:
+    def _check_space(self, warn: Notify) -> None:
         done = self._ingested if self._request.resume else Numbers()
         files = [each for each in self._plan.files if each.number not in done]
         whole = partial(stored_size, [each for each in files if each.window is None])
@@ -414,7 +412,7 @@ class _ClusterRestore:
     def _verify(
         self, verifier: ReadBack, result: ClusterResult, workers: Workers, advance: Advance
     ) -> ClusterResult:
-        self._warn(Routine(f"the data is loaded; {VERIFYING}"))
+        self._warn(routine(f"the data is loaded; {VERIFYING}"))
         try:
             return _with_comparison(result, verifier.run(self._pd, workers, advance))
         except BaseException:

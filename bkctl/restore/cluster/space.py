@@ -24,6 +24,7 @@ from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.process.deadline import RetryCause
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.storage.base import read_many
+from bkctl.verdict.notice import Notify
 
 # For a while, a transaction is in the Raft log, the WAL and an SST file.
 LOGGED_COPIES = 3
@@ -66,9 +67,7 @@ class Space:
         self._recent: deque[tuple[float, Counter[int]]] = deque()
         self._unreported = Counter[int]()
 
-    def check(
-        self, size: int, least: Callable[[], int], warn: Callable[[str], None]
-    ) -> SpaceEstimate:
+    def check(self, size: int, least: Callable[[], int], warn: Notify) -> SpaceEstimate:
         """Return the estimate for `size` bytes per replica, and warn if they may not fit.
 
         Raise UsageError if not even the `least` bytes that the data can take would fit.

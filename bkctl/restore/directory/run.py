@@ -13,7 +13,7 @@ two directories.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 
 from msgspec import Struct
@@ -35,6 +35,7 @@ from bkctl.restore.sst_check_and_build import ValidatingStoreBuilder
 from bkctl.storage.base import Storage
 from bkctl.storage.limit import RateLimit, TokenBucket
 from bkctl.storage.url import StorageSpec
+from bkctl.verdict.notice import Notify
 from bkctl.verify.files.file import Finding
 
 
@@ -74,7 +75,7 @@ def plan_restore(request: RestoreRequest) -> RestorePlan:
 def restore(
     request: RestoreRequest,
     advance: Advance = lambda progress: None,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
 ) -> RestoreResult:
     """Restore a backup chain into the directory `request.target`, and return the outcome.
 

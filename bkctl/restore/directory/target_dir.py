@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from bkctl.restore.directory.manifest import (
     is_restored,
 )
 from bkctl.restore.plan import RestorePlan, RestoreRequest
+from bkctl.verdict.notice import Notify
 
 _TEMPORARY = ".bkctl-tmp-"
 
@@ -114,7 +115,7 @@ def planned_contents(plan: RestorePlan, request: RestoreRequest) -> RestoredCont
 
 
 @contextmanager
-def building(target: TargetDirectory, notify: Callable[[str], None]) -> Iterator[PrivateFolder]:
+def building(target: TargetDirectory, notify: Notify) -> Iterator[PrivateFolder]:
     """Yield a temporary directory next to the target, in which the restored store is built.
 
     On exit, the directory is removed, except for the backup files downloaded into it. Those are

@@ -36,11 +36,9 @@ from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
-from bkctl.process.events import Routine
 from bkctl.process.folders import PrivateFolder
 from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.catalog.file_stats import file_column_family
-from bkctl.repository.overrules import Overrule
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
 from bkctl.restore.cluster.ingest import throttle
@@ -74,6 +72,8 @@ from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import table_of
+from bkctl.verdict.kinds import Overrule
+from bkctl.verdict.notice import Notify, routine
 
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
 """The maximum number of keys and bytes in one transaction."""
@@ -83,8 +83,6 @@ _STEP_KEYS, _STEP_BYTES = 8192, 2 << 20
 _RAW_KEYS, _RAW_BYTES = 1024, 1 << 20
 _LOCKS_SECONDS = 60.0
 _TEMPORARY = "bkctl-as-new-"
-
-Warn = Callable[[str], None]
 
 
 class Announcer:
@@ -170,7 +168,7 @@ class AsNewResult(Struct, frozen=True):
 
 def put_back(
     request: ClusterRequest,
-    warn: Warn,
+    warn: Notify,
     advance: Advance = lambda progress: None,
     *,
     dry_run: bool = False,
@@ -266,7 +264,7 @@ class _OverwriteRun:
         request: ClusterRequest,
         chain: ChainReader,
         pd: PdClient,
-        warn: Warn,
+        warn: Notify,
         advance: Advance,
     ) -> None:
         self._request, self._chain, self._pd, self._warn = request, chain, pd, warn
@@ -339,14 +337,14 @@ class _OverwriteRun:
         has_feed = any(each.kind is Overrule.CHANGEFEED for each in hazards)
         if not has_feed or (table := self._find_moved_unique_value(part, found)) is None:
             labels = " and ".join(each.label for each in hazards)
-            self._warn(Routine(f"the changes take several transactions, for {labels}"))
+            self._warn(routine(f"the changes take several transactions, for {labels}"))
             return False
         old = self._scope.old_names[table.id]
         name, copy = quoted(*old), quoted(old[0], f"{old[1][:55]}_restored")
         options = shlex.join(["--filter", name, "--rename", f"{name}={copy}"])
         refuse_ingestion(
             hazards,
-            self._request.what.overrules,
+            self._request.what.verdict,
             f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB",
             f"Several transactions could stop a changefeed, because a unique value of "
             f"{table.full_name} has moved to another row. Restore a copy of that table, and switch "

@@ -40,6 +40,7 @@ from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, part_of, table_prefix
+from bkctl.verdict.notice import Message
 
 # A store compacts earlier transactions, and drops their logs, while later ones are written.
 _MOST_UNCOMPACTED = LOGGED_COPIES * (4 << 30)
@@ -136,7 +137,7 @@ class BackedUpTables:
             renames.of(e.name, "")[0]: e.document for e in self._databases if e.name not in used
         }
         self._usable = [each for each in self.chosen if not each.refusal]
-        self.notes = {each.new_name: list(each.notes) for each in self.chosen}
+        self.notes = {each.new_name: list[Message](each.notes) for each in self.chosen}
         self.problems = [each.unfinished for each in self._usable if each.unfinished]
         self._damage: dict[TableName, TableDamage] = {}
         if plan.losses:
@@ -155,7 +156,7 @@ class BackedUpTables:
             if not each.is_system and each.document.get("state") == PUBLIC
         ]
 
-    def describe_omissions(self, *, with_users: bool) -> Iterator[str]:
+    def describe_omissions(self, *, with_users: bool) -> Iterator[Message]:
         """Yield notes on what a restore of whole databases leaves out."""
         if with_users:
             yield describe_users(self.reader, self._schemas)

@@ -95,7 +95,8 @@ class TableCompleter:
             if problem := self._problem_with(each, record.rows, is_checked=is_checked):
                 return problem
             with self._checkpoint.changing():
-                record.stage, record.notes = Stage.CHECKED, tuple(self._tables.notes[each.new_name])
+                record.stage = Stage.CHECKED
+                record.notes = tuple(map(str, self._tables.notes[each.new_name]))
             if not each.table.temp_table_type:
                 self._raise_counters(each, found, children, doubted=has_doubted_counters)
         except StatementRejectedError as e:

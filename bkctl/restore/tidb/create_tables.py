@@ -8,14 +8,13 @@ A table that TiDB cannot create as it was is left out, and the other tables are 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import SYSTEM_DATABASES, ChosenTable, databases_of
@@ -27,6 +26,7 @@ from bkctl.tidb.schema.ddl import create_database, create_statement, default_sta
 from bkctl.tidb.schema.meta_reader import Document, Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
 from bkctl.tidb.schema.table_info import Table, read_model
+from bkctl.verdict.notice import Message, Notify, routine
 
 _MAX_NAME = 64
 _IDS = 1 << 24
@@ -67,7 +67,7 @@ class NewTables:
             for number, each in enumerate(chosen)
         }
         self.left_out = {each.new_name: each.refusal for each in chosen if each.refusal}
-        self.notes: dict[TableName, list[str]] = {each.new_name: [] for each in chosen}
+        self.notes: dict[TableName, list[Message]] = {each.new_name: [] for each in chosen}
         self.published: dict[TableName, Table] = {}
         self.in_place: set[TableName] = set()
 
@@ -94,14 +94,14 @@ class NewTables:
         name = chosen.new_name
         return self._temporary[name] if chosen.has_rows and name not in self.in_place else name
 
-    def check_privileges(self, warn: Callable[[str], None]) -> None:
+    def check_privileges(self, warn: Notify) -> None:
         """Raise UsageError if the TiDB user is not allowed to run ADMIN CHECK TABLE."""
         try:
             self._sql.rows("ADMIN SHOW DDL")
         except StatementRejectedError as e:
             if e.code not in _NOT_SUPER:
                 unknown = "cannot check for the SUPER privilege, so the user is assumed to have it"
-                warn(Routine(f"{unknown}: {e}"))
+                warn(routine(f"{unknown}: {e}"))
                 return
             raise UsageError(
                 f"{e}; the restore runs ADMIN CHECK TABLE, which requires the SUPER privilege. "

@@ -51,6 +51,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.verdict.notice import Notify
 from bkctl.verify.files.file import WRITE
 
 LAYOUT = Layout(API_V1, False, WRITE)
@@ -155,7 +156,7 @@ class TableLoader(Struct, frozen=True):
     stores: StoreClient
     workers: Workers
     guard: Guard
-    warn: Callable[[str], None]
+    warn: Notify
     advance: Advance
     space: Space
     verifier: TableVerifier | None

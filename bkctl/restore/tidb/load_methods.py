@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
 from bkctl.codec.size import format_size
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process.events import Routine
-from bkctl.repository.overrules import Overrules
 from bkctl.restore.cluster.ingest_hazards import Hazard, refuse_ingestion
 from bkctl.restore.cluster.subscribers import ALL_TABLES, Subscribers, describe_bypass
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
@@ -19,6 +17,8 @@ from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.notice import Notify, routine
 
 MOST_BYTES = 4 << 30
 """The size of keys and values up to which `--overrule` does not replace transactions."""
@@ -35,9 +35,7 @@ class LoadMethods(Struct, frozen=True):
     general: Sequence[Hazard]
     """The hazards of ingesting any table: the TiKV release, and subscribers that are unknown."""
 
-    def choose(
-        self, source: BackedUpTables, overrules: Overrules, tell: Callable[[str], None]
-    ) -> None:
+    def choose(self, source: BackedUpTables, verdict: Verdict, tell: Notify) -> None:
         """Choose between SST ingestion and transactions for each table that is not loaded yet.
 
         A table gets transactions if its ingestion has a hazard. If those are overruled, only the
@@ -61,13 +59,13 @@ class LoadMethods(Struct, frozen=True):
             if record.stage is Stage.NEW:
                 self._choose_for_new(each, source)
             if total > MOST_BYTES and record.stage < Stage.LOADED and not record.is_in_place:
-                record.is_logged &= any(one.kind not in overrules for one in hazards)
+                record.is_logged &= any(not verdict.allows(one.kind) for one in hazards)
                 slow += hazards if record.is_logged else ()
-        self._check_ingested(overrules)
+        self._check_ingested(verdict)
         if slow:
             options = " ".join(dict.fromkeys(f"--overrule {each.kind.value}" for each in slow))
             tell(
-                Routine(
+                routine(
                     f"up to {format_size(total)} are written as transactions, because "
                     f"{'; '.join(dict.fromkeys(each.harm for each in slow))}. Ingestion is faster; "
                     f"to accept that harm, run the command with {options}"
@@ -94,7 +92,7 @@ class LoadMethods(Struct, frozen=True):
     def _hazards(self, each: ChosenTable) -> list[Hazard]:
         return [*map(Hazard.of, self.subscribers.of_new_table(each.new_name)), *self.general]
 
-    def _check_ingested(self, overrules: Overrules) -> None:
+    def _check_ingested(self, verdict: Verdict) -> None:
         """Raise UsageError unless the hazards of each table that is ingested are overruled."""
         new, begun, loaded = list[ChosenTable](), list[ChosenTable](), list[ChosenTable]()
         for each in self.tables.with_rows:
@@ -113,9 +111,9 @@ class LoadMethods(Struct, frozen=True):
         for tables, advice in ((new, damaged), (begun, again), (loaded, "")):
             # A refusal cannot undo a finished ingestion.
             found = (
-                e for one in tables for e in self._hazards(one) if advice or e.kind in overrules
+                e for one in tables for e in self._hazards(one) if advice or verdict.allows(e.kind)
             )
-            refuse_ingestion(found, overrules, _names(tables), advice)
+            refuse_ingestion(found, verdict, _names(tables), advice)
 
     def is_replicated(self, each: ChosenTable) -> bool:
         """Return whether a TiCDC changefeed replicates a table."""

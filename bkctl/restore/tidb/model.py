@@ -10,6 +10,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import SpaceEstimate
 from bkctl.restore.plan import RestorePlan
 from bkctl.tidb.rewrite.rename_rules import Renames
+from bkctl.verdict.notice import Message
 from bkctl.verify.files.file import Finding
 
 
@@ -47,7 +48,7 @@ class RestoredTable(Struct, frozen=True):
     kind: str
     rows: int | None = None
     size: int | None = None
-    notes: tuple[str, ...] = ()
+    notes: tuple[Message, ...] = ()
     problem: str = ""
     temporary: str = ""
     left_out: str = ""
@@ -107,7 +108,7 @@ class TablesResult(Struct, frozen=True):
     space: SpaceEstimate | None = None
     pairs_read: int | None = None
     statements: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
+    notes: tuple[Message, ...] = ()
     run_id: str = ""
     bypasses_subscriber: bool = False
 

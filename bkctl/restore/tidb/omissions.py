@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from bkctl.errors import CorruptionError
-from bkctl.process.events import Routine
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.system_tables import UNREADABLE, has_accounts
 from bkctl.restore.tidb.select_tables import ChosenTable
@@ -17,20 +16,21 @@ from bkctl.tidb.settings.cluster_settings import read_resource_groups
 from bkctl.tidb.settings.table_attributes import read_attributes
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.verdict.notice import Message, routine
 
 _MOST_NAMES = 10
 _READ_COPY = "restore --filter 'mysql.*' --rename mysql=mysql_old"
 
 
-def describe_users(chain: ChainReader, schemas: SchemaReader) -> str:
+def describe_users(chain: ChainReader, schemas: SchemaReader) -> Message:
     """Return how to get the users. Only br restores a whole cluster from a backup of tables."""
     try:
         if not has_accounts(chain):
-            return Routine("the backup has no users and grants; create them again where needed")
+            return routine("the backup has no users and grants; create them again where needed")
     except UNREADABLE as e:
-        return Routine(f"--tidb does not restore users and grants, and cannot read them: {e}")
+        return routine(f"--tidb does not restore users and grants, and cannot read them: {e}")
     whole = "a restore into an empty cluster, without --tidb,"
-    return Routine(
+    return routine(
         f"--tidb does not restore users and grants. To read them, {_READ_COPY}; "
         f"{whole if schemas.databases else 'br restore full --with-sys-table'} includes them"
     )
@@ -38,7 +38,7 @@ def describe_users(chain: ChainReader, schemas: SchemaReader) -> str:
 
 def describe_settings(
     chain: ChainReader, schemas: SchemaReader, chosen: Sequence[ChosenTable]
-) -> str:
+) -> Message:
     """Return one note on the backup's settings that the restore leaves out, or "" without any."""
     try:
         found = [(kind, sorted(set(names))) for kind, names in _settings(chain, schemas, chosen)]
@@ -48,7 +48,7 @@ def describe_settings(
             f"CACHE, and cannot read which of them the backup has: {e}. Check them in the cluster"
         )
     listed = "; ".join(f"{kind} {_some(names)}" for kind, names in found if names)
-    return listed and Routine(
+    return listed and routine(
         f"--tidb leaves out these settings of the backup; set any that the cluster lacks: {listed}"
     )
 

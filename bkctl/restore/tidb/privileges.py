@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.errors import UsageError
-from bkctl.process.events import Routine
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
 from bkctl.restore.tidb.references import plan_own_keys
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
+from bkctl.verdict.notice import Notify, routine
 
 _FOR_TABLES = ("CREATE", "ALTER", "DROP", "SELECT", "INSERT")
 _NAME = r"(\*|`(?:[^`]|``)*`|[^.\s]+)"
@@ -20,13 +20,13 @@ _GRANT = re.compile(rf"GRANT (.+?) ON {_NAME}\.{_NAME} TO ", re.DOTALL)
 _WILDCARDS = {"%": ".*", "_": "."}
 
 
-def check_grants(sql: SqlClient, tables: NewTables, warn: Callable[[str], None]) -> None:
+def check_grants(sql: SqlClient, tables: NewTables, warn: Notify) -> None:
     """Raise UsageError if SHOW GRANTS, which includes the active roles, lacks a privilege."""
     try:
         rows = sql.rows("SHOW GRANTS")
     except StatementRejectedError as e:  # as with skip-grant-table
         warn(
-            Routine(f"cannot check the SQL user's privileges, so they are assumed to suffice: {e}")
+            routine(f"cannot check the SQL user's privileges, so they are assumed to suffice: {e}")
         )
         return
     grants = [found for (text,) in rows if (found := _GRANT.match(str(text)))]

@@ -41,6 +41,7 @@ from bkctl.tidb.schema.ddl import create_statement, quoted
 from bkctl.tidb.schema.sequences import is_unused_copy
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.verdict.notice import Message
 
 
 class UnloadedTable(Struct, frozen=True):
@@ -53,7 +54,7 @@ class UnloadedTable(Struct, frozen=True):
     created: Table
     parts: list[MovedPart]
     record: TableProgress
-    notes: list[str]
+    notes: list[Message]
 
 
 def load_remaining(
@@ -108,7 +109,10 @@ def _plan_rebuild_of_wrong_indexes(loaded: UnloadedTable) -> None:
             for each in loaded.chosen.table.indexes
             if each.id in wrong
         )
-        record.rebuilt, record.notes = tuple(sorted({*record.rebuilt, *wrong})), tuple(loaded.notes)
+        record.rebuilt, record.notes = (
+            tuple(sorted({*record.rebuilt, *wrong})),
+            tuple(map(str, loaded.notes)),
+        )
 
 
 def adopt_objects(

@@ -18,7 +18,6 @@ a resumed restore ingests again gets a second, equal version of its keys, which 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cached_property
 
@@ -30,7 +29,6 @@ from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.keys import NO_KEYS
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
-from bkctl.process.events import Routine
 from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
@@ -84,8 +82,7 @@ from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.restore_marks import LoadedTables
 from bkctl.tidb.schema.table_info import PUBLIC, Table
 from bkctl.tidb.table_filter import TableFilter
-
-Warn = Callable[[str], None]
+from bkctl.verdict.notice import Message, Notify, routine
 
 OPTIONAL_STEP_SECONDS = 60.0
 """How long all tables together wait for ANALYZE, and how long for the counts of orphans."""
@@ -116,7 +113,7 @@ def check_tables(preview: TablesRequest, *, dry_run: bool) -> None:
 
 
 def restore_tables(
-    request: TablesRequest, warn: Warn, advance: Advance = lambda progress: None
+    request: TablesRequest, warn: Notify, advance: Advance = lambda progress: None
 ) -> TablesResult:
     """Restore the selected tables into a running TiDB, and return the outcome for each table.
 
@@ -140,12 +137,12 @@ class _TableRestore:
     """Takes the selected tables through the steps of a restore, and records their progress."""
 
     def __init__(
-        self, request: TablesRequest, plan: RestorePlan, stack: ExitStack, warn: Warn | None
+        self, request: TablesRequest, plan: RestorePlan, stack: ExitStack, warn: Notify | None
     ) -> None:
         """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
         into = request.into
         self._request, self._plan = request, plan
-        self._warn: Warn = warn or (lambda message: None)
+        self._warn: Notify = warn or (lambda message: None)
         self._is_dry_run = warn is None
         self._source = BackedUpTables(into.what, plan, request.renames, request.empty_indexes)
         chosen = self._source.chosen
@@ -175,7 +172,7 @@ class _TableRestore:
         self._ttl_errors: dict[TableName, str] = {}
         self._stale: list[ChosenTable] = []
         self._changed: list[str] = []
-        self._notes: list[str] = []
+        self._notes: list[Message] = []
         self._caution = warn or self._notes.append
         self._statements: list[str] = []
         self._orphans: list[Orphans] = []
@@ -246,7 +243,7 @@ class _TableRestore:
         into = self._request.into
         self.check_definitions()
         self._find_subscribers()
-        self._methods.choose(self._source, into.what.overrules, self._caution)
+        self._methods.choose(self._source, into.what.verdict, self._caution)
         self._check_any_remains()
         self._check_space()
         for message in (*self._methods.early_warnings(), *self._methods.gap_warnings()):
@@ -300,7 +297,7 @@ class _TableRestore:
         elif tables.has_unfinished:
             self._inspect(found)
             self._warn(
-                Routine("an earlier run of this restore did not finish; this one continues it")
+                routine("an earlier run of this restore did not finish; this one continues it")
             )
         else:
             self._use(self._new_progress())
@@ -343,7 +340,7 @@ class _TableRestore:
                 self._records[each.new_name] = TableProgress()
             if reason:
                 again = f"{'.'.join(name)} {reason}, so {each.display_name} is loaded again"
-                self._warn(Routine(again))
+                self._warn(routine(again))
         self._progress.tables = list(self._records.values())
         for name, record in self._records.items():
             tables.notes[name] += record.notes
@@ -387,7 +384,7 @@ class _TableRestore:
             )
             load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
             if verifier is not None:
-                self._warn(Routine(f"the tables are loaded; {VERIFYING}"))
+                self._warn(routine(f"the tables are loaded; {VERIFYING}"))
                 verifier.run(workers, self._borders, advance)
                 self._problems |= verifier.problems
                 self._pairs_read = verifier.pairs
@@ -424,12 +421,12 @@ class _TableRestore:
         for name in () if is_asked else loaded & self._tables.in_place:
             loaded.remove(name)
             note = "it was not compared with the backup, because clients could write to it"
-            self._source.notes[name].append(Routine(note))
+            self._source.notes[name].append(routine(note))
         published = self._tables.published
         if finished := sum(e.has_rows and e.new_name in published for e in self._tables.remaining):
             skipped = f"{finished:,} of the tables"
             self._notes.append(
-                Routine(f"the verification skips {skipped}, which an earlier run finished")
+                routine(f"the verification skips {skipped}, which an earlier run finished")
             )
         if not (loaded or is_asked):
             return None
@@ -523,7 +520,7 @@ class _TableRestore:
             record.last_index_id = max((index.id for index in created.indexes), default=0)
             record.source = self._digests[each.new_name]
             record.definition = definition_digest(created, self._progress.digest)
-            record.notes = tuple(notes)
+            record.notes = tuple(map(str, notes))
 
     def _read_created(self) -> dict[TableName, Table]:
         """Return the definitions of the unfinished tables and sequences, by their final names."""
@@ -571,12 +568,12 @@ class _TableRestore:
         if is_replacement and has_ids and not each.is_copy:
             next_id = table.auto_rand_id if table.auto_random_bits else table.auto_inc_id
             notes = self._tables.notes[each.new_name]
-            note = Routine(
+            note = routine(
                 f"its ID counter continues at {max(next_id, 1)}; raise it if tables without a "
                 "foreign key, or other systems, still have later IDs"
             )
             # An interrupted run may have added the same notes.
-            notes[:] = *dict.fromkeys(one for one in notes if one != note), note
+            notes[:] = *dict.fromkeys(one for one in notes if str(one) != str(note)), note
             with self._checkpoint.changing():
                 self._records[each.new_name].notes = tuple(map(str, notes))
 

@@ -12,10 +12,10 @@ from typing import Any
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import BkctlError
 from bkctl.process import phases
-from bkctl.process.events import Routine
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import SERVER_ZONE_QUERY, UTC, server_zone
 from bkctl.tidb.schema.ddl import string_literal
+from bkctl.verdict.notice import Notify, routine
 
 _INTERRUPTED = 1317
 _POLL_SECONDS = 0.5
@@ -104,7 +104,7 @@ class RestoreSession(SqlClient):
             with suppress(BkctlError), SqlClient(self.server) as other:  # It is tried again.
                 other.rows(f"KILL QUERY {each}")
 
-    def wait_for_jobs(self, tables: Collection[TableName], notify: Callable[[str], None]) -> None:
+    def wait_for_jobs(self, tables: Collection[TableName], notify: Notify) -> None:
         """Wait for the DDL jobs that may concern `tables`, whose names are in lower case.
 
         TiDB continues a job when its client is killed.
@@ -112,7 +112,7 @@ class RestoreSession(SqlClient):
         announced = ""
         while job := next(self._running_jobs(tables), ""):
             if job != announced:
-                notify(Routine(f"waiting for TiDB to finish {job} of the earlier run"))
+                notify(routine(f"waiting for TiDB to finish {job} of the earlier run"))
                 announced = job
             time.sleep(_POLL_SECONDS)
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct
 
 from bkctl.clients.sql import StatementRejectedError
-from bkctl.process.events import Routine
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.restore.tidb.complete_tables import analyze, count_partitions
 from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
@@ -22,6 +21,7 @@ from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Table
+from bkctl.verdict.notice import routine
 
 # With all rows counted as modified, the table is due for TiDB's automatic analysis.
 _SET_COUNT = (
@@ -82,7 +82,7 @@ def set_statistics(
                 one.failure = str(e)
             # With the row count, TiDB analyzes the table by itself.
             note = _describe(one)
-            tables.notes[one.chosen.new_name].append(note if one.failure else Routine(note))
+            tables.notes[one.chosen.new_name].append(note if one.failure else routine(note))
 
 
 def _describe(table: _Unanalyzed) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from bkctl.errors import ReaderLostError, WorkerDiedError
+from bkctl.verdict.notice import Notify
 
 _RETRIES = 3
 
@@ -12,7 +13,7 @@ _RETRIES = 3
 class LostReaders:
     """Counts the lost readers of stores, to end a run that keeps losing them."""
 
-    def __init__(self, notify: Callable[[str], None]) -> None:
+    def __init__(self, notify: Notify) -> None:
         self._notify, self._retries = notify, 0
 
     def allow_retry(self, error: ReaderLostError) -> None:
@@ -26,7 +27,7 @@ class LostReaders:
         )
 
 
-def despite_lost_readers[T](attempt: Callable[[], T], notify: Callable[[str], None]) -> T:
+def despite_lost_readers[T](attempt: Callable[[], T], notify: Notify) -> T:
     """Return the result of `attempt`, retrying it if a process that reads a store is lost.
 
     `attempt` must open the stores itself. That leaves out the hosts that are down, where the

@@ -11,6 +11,7 @@ from msgspec import Struct, field
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.regions.spans import span_of, subtract_spans
 from bkctl.source.model.base import NO_BASE, BaseBackup
+from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
     from bkctl.process.events import Listener
@@ -43,7 +44,7 @@ class RunContext(Struct, frozen=True):
     executor: Executor
     listener: Listener
     is_cancelled: Callable[[], bool]
-    notify: Callable[[str], None] = lambda message: None
+    notify: Notify = lambda message: None
     numbers: Iterator[int] = field(default_factory=count)
     hosts: Workers | None = None
 

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
-from bkctl.process.events import Routine
 from bkctl.process.phases import phase
 from bkctl.source.plan.pd_safe_point import record_safe_point
 from bkctl.source.plan.proof_scope import begin_proof, prover_of
 from bkctl.source.plan.store_kind import require_right_mode, require_tikv_keys
 from bkctl.store.open_store import Source
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from typing import Self
@@ -70,7 +70,7 @@ def open_request(
     request: SourceRequest,
     executor: Executor,
     is_cancelled: Callable[[], bool] = lambda: False,
-    notify: Callable[[str], None] = lambda message: None,
+    notify: Notify = lambda message: None,
     only: KeySet | None = None,
 ) -> Stores:
     """Snapshot and return the request's stores; `notify` receives warnings about assumed settings.
@@ -194,7 +194,7 @@ def _is_blocked_by_raft_logs(stores: Stores) -> bool:
     )
 
 
-def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]) -> None:
+def _check(stores: Stores, request: SourceRequest, notify: Notify) -> None:
     scope = request.scope
     stores.require(*((scope.family,) if scope.is_raw else ("write", "lock", "default")))
     if scope.is_raw and (request.skips_damaged or request.repairs):
@@ -210,7 +210,7 @@ def _check(stores: Stores, request: SourceRequest, notify: Callable[[str], None]
             _require_no_sign_of_ttl(source, notify)
 
 
-def _require_no_sign_of_ttl(source: OpenStore, notify: Callable[[str], None]) -> None:
+def _require_no_sign_of_ttl(source: OpenStore, notify: Notify) -> None:
     """Raise SourceError unless RocksDB's options and the values stand in for TiKV's TTL setting."""
     problem = f"{source.path}: last_tikv.toml is missing or incomplete"
     if not source.run_on_host(Source.has_rocksdb_options):
@@ -223,7 +223,7 @@ def _require_no_sign_of_ttl(source: OpenStore, notify: Callable[[str], None]) ->
             f"{problem}, and RocksDB's options show no TTL, but the RawKV values look as if they "
             "end in one; specify --api-version v1ttl if TiKV has storage.enable-ttl, or else v1"
         )
-    notify(Routine(f"{problem}; RocksDB's options and the values show API V1 without TTL"))
+    notify(routine(f"{problem}; RocksDB's options and the values show API V1 without TTL"))
 
 
 def _has_values_with_expiry(source: Source) -> bool:

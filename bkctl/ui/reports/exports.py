@@ -14,6 +14,7 @@ from bkctl.ui.reports.lost_rows import damage_lines, range_documents
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.redaction import MARK
+from bkctl.verdict.notice import is_routine, routine
 
 if TYPE_CHECKING:
     from bkctl.export.model.report import ExportReport
@@ -42,7 +43,7 @@ def export_document(report: ExportReport) -> dict[str, object]:
             }
             for each in report.tables
         ],
-        "notes": [*report.unfinished, *report.notes, *report.remarks],
+        "notes": [*report.unfinished, *map(str, report.notes), *report.remarks],
         "damaged_rows": list(report.damaged),
         **{
             kind: range_documents(ranges, report.known_tables)
@@ -78,17 +79,16 @@ def without_names(report: ExportReport) -> ExportReport:
     names.sort(key=len, reverse=True)
 
     def hidden(text: str) -> str:
-        kind = type(text)  # A routine message stays one.
         for name in names:
             text = text.replace(name, MARK)
         text = re.sub(r"(?s)(run: ALTER TABLE) .*", rf"\1 {MARK}", text)
-        return kind(re.sub(r"(?<=\?)(/[^:]*)?_r[^:]*", "", text))
+        return re.sub(r"(?<=\?)(/[^:]*)?_r[^:]*", "", text)
 
     return replace(
         report,
         tables=tuple(replace(each, database=MARK, table=MARK) for each in report.tables),
         known_tables=TablesByKey({}),
-        notes=tuple(map(hidden, report.notes)),
+        notes=tuple((routine if is_routine(e) else str)(hidden(str(e))) for e in report.notes),
         remarks=tuple(map(hidden, report.remarks)),
         unfinished=tuple(map(hidden, report.unfinished)),
         left_out=tuple(replace(each, database=MARK, table=MARK) for each in report.left_out),

@@ -29,6 +29,8 @@ from bkctl.process.files.ownership import open_output
 from bkctl.ui.terminal import quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable
+from bkctl.verdict.kinds import Level
+from bkctl.verdict.notice import Message
 
 _PREFIXES = {"info": "bkctl: ", "warning": "bkctl: warning: ", "error": "bkctl: "}
 
@@ -51,6 +53,7 @@ class _CurrentLog:
 
 _warnings: set[str] = set()
 """The messages of the running command's warnings."""
+_told: set[str] = set()
 
 
 def use(log_format: LogFormat) -> None:
@@ -140,6 +143,23 @@ def caveat(event: str, message: str, **fields: object) -> None:
     _emit("warning", event, message, fields)
 
 
+def tell(message: Message, event: str = "notice", **fields: object) -> None:
+    """Log a message at its level. A notice that is not routine has its kind's event name."""
+    if isinstance(message, str):
+        warning(event, message, **fields)
+    elif message.level is Level.ROUTINE:
+        info(event, str(message), **fields)
+    else:
+        warning(message.kind.value.event, str(message), **fields)
+
+
+def tell_once(message: Message, event: str = "notice", **fields: object) -> None:
+    """Log a message as `tell` does, unless this command has already done so."""
+    if str(message) not in _told:
+        _told.add(str(message))
+        tell(message, event, **fields)
+
+
 def has_warned(message: str) -> bool:
     """Return whether the running command has logged `message` as a warning."""
     return message in _warnings
@@ -153,6 +173,7 @@ def count_warnings() -> int:
 def forget_warnings() -> None:
     """Forget the warnings of an earlier command in this process."""
     _warnings.clear()
+    _told.clear()
 
 
 def error(event: str, message: str, **fields: object) -> None:
@@ -191,7 +212,14 @@ def _format(level: str, event: str, message: str, fields: dict[str, object]) -> 
     if not is_json():
         return _PREFIXES[level] + printable(message)
     head = {"time": _now(), "level": level, "event": event, "message": message}
-    return secrets.mask(json.dumps(head | redaction.document(fields)))
+    return secrets.mask(json.dumps(head | redaction.document(_unmarked(fields))))
+
+
+def _unmarked(fields: dict[str, object]) -> dict[str, object]:  # TEMPORARY
+    return {
+        k: redaction.text(v) if isinstance(v, str) and "\ufdd0" in v else v
+        for k, v in fields.items()
+    }
 
 
 def _write_to_stderr(line: str) -> None:

@@ -41,6 +41,8 @@ def exact(value: object) -> object:
         return found
     if isinstance(value, list | tuple):
         return [exact(each) for each in value]
+    if isinstance(value, str):
+        return redaction.text(value) if "\ufdd0" in value else value  # TEMPORARY
     return value
 
 

@@ -16,6 +16,8 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, cast
 
+from bkctl.user_data import redacted, unmarked
+
 MARK = "?"
 # A report's `digest` includes the first keys of a range's segments.
 _USER_FIELDS = frozenset(
@@ -88,7 +90,7 @@ def is_on() -> bool:
 
 def text(message: str) -> str:
     """Return the message with keys and table names replaced by `?`, if redaction is on."""
-    return _replaced(_USER_DATA, message) if _Current.is_on else message
+    return _replaced(_USER_DATA, message) if _Current.is_on else unmarked(message)
 
 
 def strictly[T](value: T) -> T:
@@ -148,6 +150,7 @@ def _hidden(name: str, value: Any, *, is_strict: bool = False) -> Any:
 
 
 def _replaced(patterns: tuple[str, ...], message: str) -> str:
+    message = redacted(message)
     for pattern in _compiled(patterns):
         message = pattern.sub(_marked, message)
     return message

@@ -24,12 +24,12 @@ from bkctl.errors import (
     ReaderLostError,
 )
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
-from bkctl.process.events import Routine
 from bkctl.source.gc_check import check_gc
 from bkctl.source.interface import PlannedStores, allow_omission
 from bkctl.source.results import LOCKED
 from bkctl.source.stores import opened_stores
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+from bkctl.verdict.notice import routine
 from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
 from bkctl.verify.rows.locate import located
 from bkctl.verify.rows.report import DAMAGED_SCHEMAS, RowReport, Skip, SkippedCheck
@@ -111,7 +111,7 @@ class FirstPass:
         first = self._report
         if not (again or is_blocked):
             return combined([first, *(each.report for each in kept)], self._skipped)
-        context.notify(Routine("reading the tables that differ or were locked again"))
+        context.notify(routine("reading the tables that differ or were locked again"))
         request = replace(request, scope=replace(request.scope, end_ts=self._second_ts(again)))
         try:
             with opened_stores(request, context, partial(_check_again, again)) as second:

@@ -20,7 +20,7 @@ from bkctl.history.sources import cluster_scan
 from bkctl.history.sources.cluster import cluster_history
 from bkctl.history.sources.joined import JoinedHistory
 from bkctl.keys import KeyRange
-from bkctl.process.events import Routine
+from bkctl.verdict.notice import is_routine
 from tests.support.fake_cluster.backing_up import BackupService
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault
@@ -158,7 +158,7 @@ def test_without_the_backup_service_the_scan_is_announced_and_shows_progress(
         put(cluster, keys)
         with cluster_history(cluster.pd_address, None, start_ts, None, messages.append) as history:
             assert [each.key for each in history.changed(b"k", b"l")] == keys
-    [warning] = (each for each in messages if not isinstance(each, Routine))
+    [warning] = (each for each in messages if not is_routine(each))
     assert warning == messages[0]
     assert "scanning up to 20 Regions entirely" in warning
     assert messages[-1] == "reading changes: 20 records, 19 of 20 Regions"

@@ -5,11 +5,11 @@ import pytest
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay import cut_tables
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
-from bkctl.process.events import Routine
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.verdict.notice import is_routine
 from tests.support.br.log_migrations import all_metadata, write
 from tests.support.br.table_backups import row_key
 from tests.support.pitr.scenes import END_TS, PLAIN, Scene
@@ -55,7 +55,7 @@ def test_only_a_part_of_a_busy_table_needs_the_assumption(tmp_path, monkeypatch)
     write_log(tmp_path)
     rows, (warning,) = replay(tmp_path, SOME_ROWS)
     assert rows == [7]
-    assert isinstance(warning, Routine)
+    assert is_routine(warning)
     assert "metadata were not checked" in warning
     assert replay(tmp_path, (table_prefix(PLAIN), table_prefix(PLAIN + 1)))[1] == ()
 

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.release import Version
-from bkctl.repository.overrules import Overrule, Overrules
 from bkctl.restore.cluster.downgrade import check_downgrade
 from bkctl.tidb.tablecodec import string_key
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Overrule
 from tests.restore.into_cluster import Archive, restore
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome
@@ -80,7 +81,7 @@ def make_backup(
 
 
 def describe_downgrade(version: int, target: Version | None) -> str:
-    overrules = Overrules([Overrule.DOWNGRADE])
+    overrules = Verdict([Overrule.DOWNGRADE])
     return check_downgrade(lambda start, end: iter(()), version, target, overrules)
 
 

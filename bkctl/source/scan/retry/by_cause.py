@@ -14,7 +14,6 @@ from bkctl.codec.memcomparable import encode
 from bkctl.errors import MissingValueError
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import LockQuery, StoreLockWatch
-from bkctl.process.events import Routine
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import Span, span_of
 from bkctl.source.dispatch.retry_gate import RetryGate
@@ -35,6 +34,7 @@ from bkctl.source.scan.retry.loop import Remedy, ranges_of
 from bkctl.source.scan.retry.new_snapshots import Rescan
 from bkctl.source.scan.retry.released_files import NewSnapshots, Renewals
 from bkctl.source.scan.retry.some_stores import stores_of
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
@@ -110,7 +110,7 @@ class _CleanupWait:
         if context.is_cancelled():
             return RunResult(failures=failed, cancelled=True)
         if any(map(self._has_changed, set(map(self._source_of, failed)))):
-            context.notify(Routine("TiKV may be removing a dropped table; taking a new snapshot"))
+            context.notify(routine("TiKV may be removing a dropped table; taking a new snapshot"))
             return self._rescan(ranges_of(failed))
         if len(self._pauses) < len(_CLEANUP_PAUSES) - 1:
             self._pauses.clear()
@@ -293,7 +293,7 @@ def cluster_asker(
     request: SourceRequest,
     ident: StoreIdent,
     end_ts: int,
-    notify: Callable[[str], None],
+    notify: Notify,
     is_cancelled: Callable[[], bool],
 ) -> AskCluster | None:
     """Return a function that asks the cluster to resolve locks, or None if that is disabled."""

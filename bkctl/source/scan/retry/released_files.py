@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError, UsageError
-from bkctl.process.events import Routine
 from bkctl.source.dispatch.coalesce_ranges import members_of
 from bkctl.source.gc_hold import check_gc_safe_point
 from bkctl.source.plan.gc_passed import has_accepted_gc
@@ -19,6 +18,7 @@ from bkctl.source.plan.tidb_safe_point import stored_safe_point
 from bkctl.source.results import RangeFailure, RunResult
 from bkctl.source.scan.retry.loop import ranges_of
 from bkctl.store.snapshot.space_guard import Needs
+from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
     from bkctl.raft.stores import Stores
@@ -44,7 +44,7 @@ class Renewals:
     `split_factor` is how many times smaller the ranges must be to finish within one snapshot.
     """
 
-    def __init__(self, notify: Callable[[str], None], *, has_plain_keys: bool) -> None:
+    def __init__(self, notify: Notify, *, has_plain_keys: bool) -> None:
         self._warns, self._notify = has_plain_keys, notify
         self._stalls = 0
         self.split_factor = 1
@@ -61,7 +61,7 @@ class Renewals:
             return False
         if self._stalls:
             self.split_factor *= _PIECES_PER_STALL
-        self._notify(Routine(f"{reason}; taking a new snapshot"))
+        self._notify(routine(f"{reason}; taking a new snapshot"))
         if self._warns:
             self._warns = False
             self._notify(f"{reason}; {_UNVERSIONED}")

@@ -1,0 +1,62 @@
+"""Turn advice into a complete command, from the options that the user has typed."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from bkctl.commands.framework.command_line import arguments_of, positionals_of
+from bkctl.commands.framework.config_file import is_typed, typed_config
+from bkctl.commands.runtime.remedies import PARAMS
+from bkctl.errors import Advice, BkctlError
+from bkctl.ui.terminal.shell import shell_command
+
+
+@contextmanager
+def naming_commands(ctx: Any) -> Iterator[None]:
+    """Append the advised commands to the message of an error of the command `ctx`."""
+    try:
+        yield
+    except BkctlError as e:
+        steps = [
+            f"{each.purpose}, run: {command}"
+            for each in advice_of(e)
+            if (command := advised_command(ctx, each))
+        ]
+        if steps:
+            # A full stop would become part of the command.
+            e.args = (f"{str(e).rstrip('.')}. {' ; '.join(steps)}",)
+        raise
+
+
+def advice_of(error: BaseException | None) -> tuple[Advice, ...]:
+    """Return the advice of `error`, or else that of the error which has caused it."""
+    if not isinstance(error, BkctlError):
+        return ()
+    return error.advice or advice_of(error.__cause__)
+
+
+def advised_command(ctx: Any, advice: Advice) -> str | None:
+    """Return the command line for `advice`, or None if it cannot help the command `ctx`.
+
+    That is so if the command has no such option, or if the user has already typed all of it.
+    """
+    name, group = advice.command or ctx.info_name, ctx.parent
+    declared = inspect.signature(group.command.get_command(group, name).callback).parameters
+    typed = {each: value for each, value in ctx.meta[PARAMS].items() if is_typed(ctx, each)}
+    values = typed | {
+        each: [*dict.fromkeys([*(typed.get(each) or ()), *value])] if type(value) is list else value
+        for each, value in advice.values.items()
+    }
+    added = {each for each, value in advice.values.items() if value is not None}
+
+    def words(of: dict[str, object]) -> list[str]:
+        options = arguments_of(declared.values(), of, explicit=of)
+        return [*positionals_of(declared.values(), of), *options]
+
+    if added - declared.keys() or (name == ctx.info_name and words(values) == words(typed)):
+        return None
+    config = ["--config", str(path)] if (path := typed_config(ctx)) else []
+    return shell_command([name, *words(values), *config])

@@ -1,0 +1,156 @@
+"""Decide what a command may do with the data that it reads, and derive its exit code.
+
+    level of a notice    get, scan    other reads    --as-new, undo --apply
+    ROUTINE, WARNING     0            0              0
+    NO_QUORUM            7            7              7
+    LEFT_OUT             8            8              8
+    SUSPECTED            8            8              refused
+    WRONG                8            refused        refused
+    FORGED               refused      refused        refused
+    UNREADABLE           2            2              2
+
+A refusal carries the command that gets the readable data. That command exits with 8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import Enum, auto
+
+from bkctl.errors import Advice, BkctlError
+from bkctl.keys import ALL_KEYS, KeySet
+from bkctl.verdict.kinds import Flag, Level, Overrule, WayOut
+from bkctl.verdict.notice import Message, Notice, level_of
+
+_NO_QUORUM, _PARTIAL = 7, 8
+_DOUBTFUL = frozenset({Level.LEFT_OUT, Level.SUSPECTED, Level.WRONG, Level.FORGED})
+
+
+class Use(Enum):
+    """What a command does with the data."""
+
+    SHOW = auto()
+    DELIVER = auto()
+    OVERWRITE = auto()
+
+
+_REFUSED = {
+    Use.SHOW: {Level.FORGED},
+    Use.DELIVER: {Level.FORGED, Level.WRONG},
+    Use.OVERWRITE: {Level.FORGED, Level.WRONG, Level.SUSPECTED},
+}
+
+
+def finished_code(*, is_partial: bool, has_minority: bool = False) -> int:
+    """Return the exit code of work that has finished."""
+    return _PARTIAL if is_partial else _NO_QUORUM if has_minority else 0
+
+
+def is_finished(code: int) -> bool:
+    """Return whether a command that exits with `code` has delivered its result."""
+    return code in (0, _NO_QUORUM, _PARTIAL)
+
+
+def is_doubt(message: Message) -> bool:
+    """Return whether a result with this message may be wrong or incomplete."""
+    return level_of(message) in _DOUBTFUL
+
+
+def way_out(*options: WayOut) -> Advice:
+    """Return the advice to run the command again with `options`."""
+    values: dict[str, object] = {each.value: True for each in options if isinstance(each, Flag)}
+    if overrules := [each for each in options if isinstance(each, Overrule)]:
+        values["overrule"] = overrules
+    return Advice("To continue anyway" if overrules else "To get the readable data", values)
+
+
+class Verdict:
+    """Admits or refuses the facts that one run meets, and keeps what decides its exit code.
+
+    `allowed` are the user's options that lift refusals. `tell` gets each admitted notice once.
+    """
+
+    def __init__(
+        self,
+        allowed: Iterable[WayOut] = (),
+        use: Use = Use.DELIVER,
+        tell: Callable[[Notice], None] = lambda notice: None,
+    ) -> None:
+        self._allowed, self._use, self._tell = frozenset(allowed), use, tell
+        self.notices: list[Notice] = []
+        """The admitted notices."""
+        self.overruled: dict[tuple[Overrule, str], None] = {}
+        """The refusals that `--overrule` has lifted, each with its reason."""
+        self.minority: set[int] = set()
+        """The IDs of the Regions that were read without a quorum."""
+        self._doubts: dict[str, None] = {}
+        self._told: set[str] = set()
+
+    def allows(self, option: WayOut) -> bool:
+        """Return whether the user has passed `option`."""
+        return option in self._allowed
+
+    def refuses(self, notice: Notice) -> bool:
+        """Return whether `notice` stops this command."""
+        if notice.level is Level.UNREADABLE:
+            return True
+        return notice.level in _REFUSED[self._use] and not self.allows(notice.kind.value.way_out)
+
+    def check(self, notices: Iterable[Notice], keys: KeySet = ALL_KEYS) -> None:
+        """Raise the refusal if one of the `notices` that concern `keys` stops this command."""
+        refused = [each for each in notices if self.refuses(each) and each.keys & keys]
+        if not refused:
+            return
+        first = next((each for each in refused if each.level is Level.UNREADABLE), refused[0])
+        more = len(set(map(str, refused))) - 1
+        refusal = first.kind.value.error(f"{first} (and {more:,} more)" if more else str(first))
+        advice = [first.advice]
+        if first.level is not Level.UNREADABLE:
+            advice.append(way_out(*dict.fromkeys(each.kind.value.way_out for each in refused)))
+        raise refusal.advising(*filter(None, advice))
+
+    def admit(self, notices: Iterable[Notice], keys: KeySet = ALL_KEYS) -> None:
+        """Check the `notices` that concern `keys`, and then record and tell them.
+
+        Call it before anything is written.
+        """
+        relevant = [each for each in notices if each.keys & keys]
+        self.check(relevant)
+        for each in relevant:
+            if (sentence := str(each)) in self._told:
+                continue
+            self._told.add(sentence)
+            self.notices.append(each)
+            option = each.kind.value.way_out
+            if each.level in _REFUSED[self._use] and isinstance(option, Overrule):
+                self.overruled[option, sentence] = None
+                continue
+            if is_doubt(each):
+                self._doubts[sentence] = None
+            self._tell(each)
+
+    def refuse(self, kind: Overrule, refusal: BkctlError, safe_way: str = "") -> None:
+        """Raise the `refusal` of a step that may harm a cluster, unless `kind` is overruled."""
+        if not self.allows(kind):
+            message = ". ".join(filter(None, (str(refusal), safe_way)))
+            raise type(refusal)(message).advising(way_out(kind))
+        self.overruled[kind, str(refusal)] = None
+
+    def exit_code(self, code: int = 0) -> int:
+        """Return the exit code of a run that would otherwise end with `code`."""
+        if not is_finished(code):
+            return code
+        return finished_code(
+            is_partial=code == _PARTIAL or bool(self._doubts or self.overruled),
+            has_minority=code == _NO_QUORUM
+            or any(each.level is Level.NO_QUORUM for each in self.notices),
+        )
+
+    def fields(self) -> dict[str, object]:
+        """Return the non-empty JSON fields `overruled`, `doubts` and `minority`."""
+        own = {
+            "overruled": [{"kind": kind.value, "reason": why} for kind, why in self.overruled],
+            "doubts": list(self._doubts),
+            "minority": sorted(self.minority),
+        }
+        return {name: each for name, each in own.items() if each}

@@ -1,0 +1,139 @@
+"""List the kinds of facts that bkctl can know about data, each with its level and its sentence.
+
+A sentence's fields are the values of a notice. Besides Python's own formats, `{name:private}` is
+user data, and `{name:ts}` is a timestamp.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, StrEnum, auto
+from typing import NamedTuple
+
+from bkctl.errors import BkctlError, DamagedBackupError, UsageError, WrongBackupError
+
+
+class Level(Enum):
+    """How much a fact says against the keys that it concerns."""
+
+    ROUTINE = auto()
+    """Nothing: a normal event, which is information."""
+    WARNING = auto()
+    """Nothing, but a person should look at it."""
+    NO_QUORUM = auto()
+    """The keys were read without a Raft quorum."""
+    LEFT_OUT = auto()
+    """The result lacks these keys or may be outdated, and says so. What it has is right."""
+    SUSPECTED = auto()
+    """The data may be wrong. Only a command that overwrites live data refuses it."""
+    WRONG = auto()
+    """The data is proven wrong or lost. Only `get` and `scan` show it without an option."""
+    FORGED = auto()
+    """Somebody without the key may have written the data. Every command refuses it."""
+    UNREADABLE = auto()
+    """This release or key cannot read the data, which says nothing against it."""
+
+
+class Overrule(StrEnum):
+    """A kind of refusal, by its name in `--overrule`."""
+
+    FINDINGS = "findings"
+    CHANGEFEED = "changefeed"
+    LOG_TASK = "log-task"
+    INGEST_BUG = "ingest-bug"
+    DOWNGRADE = "downgrade"
+
+
+class Flag(StrEnum):
+    """An option without a value that lifts refusals, by the name of its parameter."""
+
+    ALLOW_GAPS = "allow_gaps"
+    SKIP_DAMAGED = "skip_damaged"
+
+
+type WayOut = Overrule | Flag
+
+
+class Rule(NamedTuple):
+    """What a kind of fact means.
+
+    `event` is its stable name in logs. If the fact stops a command, `error` gives the exit code,
+    and `way_out` is the option with which the command delivers what is readable.
+    """
+
+    level: Level
+    event: str
+    sentence: str
+    way_out: WayOut = Overrule.FINDINGS
+    error: type[BkctlError] = UsageError
+
+
+class Kind(Enum):
+    """A kind of fact."""
+
+    value: Rule
+
+    ROUTINE = Rule(Level.ROUTINE, "notice", "{text}")
+
+    # What checks have found in a backup.
+    WRONG_DATA = Rule(
+        Level.WRONG,
+        "wrong_data",
+        "an earlier check found wrong data in backup {backup}: {finding:private}. {alternative}",
+        error=WrongBackupError,
+    )
+    UNDECIDED_DIFFERENCE = Rule(
+        Level.SUSPECTED,
+        "wrong_data",
+        "an earlier check found that there may be wrong data in backup {backup}: "
+        "{finding:private}. {alternative}",
+        error=WrongBackupError,
+    )
+    CHAIN_DIFFERED = Rule(
+        Level.SUSPECTED,
+        "wrong_data",
+        "backup {backup} may have wrong data: the later backup {later} has found that their chain "
+        "differed from TiKV, and no import explains that. {alternative}",
+        error=WrongBackupError,
+    )
+    UNREADABLE_FINDINGS = Rule(
+        Level.SUSPECTED,
+        "wrong_data",
+        "backup {backup} may have findings that cannot be read. {alternative}",
+        error=WrongBackupError,
+    )
+
+    # What a backup says about itself.
+    NO_QUORUM = Rule(
+        Level.NO_QUORUM,
+        "minority",
+        "backup {backup} read some of these keys without a Raft quorum (a majority of voters), so "
+        "acknowledged writes may be missing; back up the cluster's other stores too if you have "
+        "them",
+    )
+
+    # Authentication.
+    NOT_ADOPTED = Rule(
+        Level.FORGED,
+        "not_adopted",
+        "backup {backup} is refused: {reason}",
+        error=DamagedBackupError,
+    )
+
+    # The choice of a backup.
+
+    # Formats.
+
+    # Log backups, and their comparison with a later backup.
+
+    # Histories and undo.
+
+    # Restores.
+
+    # TEMPORARY: each use gets a kind of its own.
+    UNTYPED_DOUBT = Rule(Level.LEFT_OUT, "incomplete", "{text}")
+    UNTYPED_SCOPE = Rule(Level.LEFT_OUT, "scope", "{text}")
+    UNTYPED_GAPS = Rule(Level.LEFT_OUT, "gaps", "{text}")
+    UNTYPED_SKIPPED = Rule(Level.LEFT_OUT, "damaged_backup", "{text}")
+
+    def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
+        return getattr, (Kind, self.name)
