@@ -8,11 +8,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Annotated, cast
 
 from msgspec import structs
+from typer import Option
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import BeforeMillisecond, compose, end_of_millisecond, fit_end, format_ts
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.framework.declare import notify, option, parse_ts
+from bkctl.commands.framework.declare import notify, only_if_given, option, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.history.selection import TransactionNotFoundError, TransactionStart
 from bkctl.commands.options.encryption import Encryption
@@ -82,6 +83,23 @@ class HistorySources(OptionGroup, frozen=True):
     backups: Backups = Backups()
     encryption: Encryption = Encryption()
     overrule: OverruleFindings = None
+    # In a configuration file, these two options are meant for backups.
+    allow_gaps: Annotated[
+        bool,
+        Option(
+            "--allow-gaps",
+            callback=only_if_given,
+            help="Leave out the keys that the source does not have, list them, and exit with 8.",
+        ),
+    ] = False
+    skip_damaged: Annotated[
+        bool,
+        Option(
+            "--skip-damaged",
+            callback=only_if_given,
+            help="Leave out the keys whose history is corrupt, list them, and exit with 8.",
+        ),
+    ] = False
     log: LogOptions = LogOptions()
     access: SourceAccess = SourceAccess()
     hosts: TopologyOptions = TopologyOptions()
