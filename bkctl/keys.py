@@ -14,6 +14,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from bkctl.codec.json_struct import Hex
+from bkctl.user_data import private, private_key
 
 _Interval = tuple[bytes, bytes | None]
 _SPARSE = 16
@@ -125,7 +126,9 @@ def _format_range(keys: KeyRange) -> str:
     )
     size = max(_MIN_FORMATTED_BYTES, shared + 8)
     start, end = (
-        each.hex().upper() if len(each) <= size + 1 else each[:size].hex().upper() + "…"
+        private_key(each)
+        if len(each) <= size + 1
+        else private(each[:size].hex().upper() + "…", has_keys=True)
         for each in ends
     )
     return f"[{start}, {end})"

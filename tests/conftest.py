@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,6 +33,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.ui.terminal import table_names
+from bkctl.user_data import unmarked
 from examples.make_store import Made, make_store, region_map_of
 from tests import support
 from tests.support import forked
@@ -72,6 +74,15 @@ forked.install()
 
 # Building a command's options takes longer than many of the runs that tests make in this process.
 cli._command = cache(cli._command)
+
+
+def _matching_unmarked(stringify: Callable[..., str]) -> Callable[..., str]:
+    return lambda *args, **options: unmarked(stringify(*args, **options))
+
+
+# `pytest.raises(match=...)` compares with an error's message as the user sees it.
+for _module in map(import_module, ("_pytest.raises", "_pytest._code.code")):
+    vars(_module)["stringify_exception"] = _matching_unmarked(_module.stringify_exception)
 
 
 def pytest_configure(config: pytest.Config) -> None:

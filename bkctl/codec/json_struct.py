@@ -17,6 +17,7 @@ from msgspec import Meta, structs
 from bkctl.codec.json_text import MAX_VALUES, JsonLimitError, RawList, loads, read_members
 from bkctl.codec.stream import ByteStream, read_bytes
 from bkctl.errors import CorruptionError
+from bkctl.user_data import private, unmarked_json
 
 # An error message may quote the invalid value, which can be arbitrarily long.
 _MAX_WHY = 200
@@ -52,12 +53,18 @@ Count = Annotated[int, Meta(ge=0)]
 
 if TYPE_CHECKING:
     Hex = bytes
+    Sentence = str
 else:
 
     class Hex(metaclass=Written):
         """A struct field type for bytes that are written to JSON as a hexadecimal string."""
 
         plain, read = bytes, bytes.fromhex
+
+    class Sentence(metaclass=Written):
+        """A struct field type for a message that may quote user data. It is read as private."""
+
+        plain, read = str, lambda text: private(convert(text, str), has_keys=True)
 
 
 def decode[T](data: bytes, wanted: type[T], most: int = MAX_VALUES) -> T:
@@ -79,10 +86,10 @@ def convert[T](value: object, wanted: type[T]) -> T:
 def encode(value: object) -> bytes:
     """Serialize a struct or other value as JSON, writing bytes as hexadecimal strings.
 
-    This module's `decode` function is the inverse.
+    This module's `decode` function is the inverse. The marks of user data are not stored.
     """
     plain = msgspec.to_builtins(value, builtin_types=(bytes,))
-    return json.dumps(plain, default=bytes.hex).encode()
+    return json.dumps(unmarked_json(plain), default=bytes.hex).encode()
 
 
 def read_struct[T](

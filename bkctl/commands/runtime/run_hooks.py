@@ -66,7 +66,7 @@ def run_hook(
         _warn(option, f"cannot be run ({e})")
         return
     text = io.StringIO()  # `dumps` would keep an object for each token of a large report.
-    json.dump(redaction.document(exact(report.to_json_dict())), text, indent=2)
+    json.dump(exact(redaction.document(report.to_json_dict())), text, indent=2)
     document = secrets.mask(text.getvalue()).encode() + b"\n"
     try:
         # The finished run ignores signals, but the user must be able to interrupt the hook.

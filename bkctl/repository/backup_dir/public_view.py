@@ -34,6 +34,7 @@ from bkctl.repository.backupmeta.schema_message import SchemaEntry
 from bkctl.repository.backupmeta.stream_parser import Sink
 from bkctl.repository.backupmeta.table_meta import IndexObject, TableNotes
 from bkctl.storage.stored import StoredObject
+from bkctl.user_data import unmarked_json
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -139,7 +140,7 @@ class MetadataFilesOnly(DataFilesOnly):
 
 def encode_public_report(report: Report, claim: bytes, cipher: Cipher) -> bytes:
     """Return report.json for an encrypted backup, with its `Listing` sealed."""
-    document = _public_report(report).to_json_dict()
+    document = unmarked_json(_public_report(report).to_json_dict())
     errors = report.errors[:MOST_HEAD_ENTRIES]
     short = replace(report, replicas=(), contents=(), errors=errors).to_json()
     secret = json.dumps([head_of(short).decode()[:-2] + "}", claim.decode()]).encode()

@@ -26,6 +26,7 @@ import msgspec
 
 from bkctl.codec.stream import ReadAt
 from bkctl.errors import CorruptionError, ReadError
+from bkctl.user_data import unmarked_json
 
 FORMAT, _MIN_FORMAT = 10, 10
 """The format of a plaintext backup."""
@@ -79,7 +80,7 @@ def encode_report(document: Mapping[str, object], seal: Seal | None = None) -> b
     seal = seal or Seal(FORMAT, _MIN_FORMAT, "")
     head: dict[str, object] = {"format": seal.format, "min_format": seal.min_format}
     rest: dict[str, object] = {}
-    for name, value in document.items():
+    for name, value in unmarked_json(dict(document)).items():
         is_long = isinstance(value, list) and len(value) > MOST_HEAD_ENTRIES
         is_in_head = name == _ALWAYS_IN_HEAD or not (is_long or name in _NEVER_IN_HEAD)
         (head if is_in_head else rest)[name] = value

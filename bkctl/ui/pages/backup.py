@@ -13,7 +13,7 @@ from bkctl.ui.pages.timeline import Timeline
 from bkctl.ui.reports.backups import backup_properties, format_key_range
 from bkctl.ui.reports.lost_rows import damage_lines
 from bkctl.ui.terminal.human import format_count, format_duration
-from bkctl.ui.terminal.keys import with_names
+from bkctl.ui.terminal.keys import name_keys
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange
@@ -72,7 +72,7 @@ def _describe_problems(details: BackupDetails) -> Iterator[str]:
         return
     problems = [
         *(
-            f"region {each.region_id}: {each.kind}: {with_names(each.message)}"
+            f"region {each.region_id}: {each.kind}: {name_keys(each.message)}"
             for each in report.errors
         ),
         *(f"no region covered {format_key_range(gap)}" for gap in report.gaps),

@@ -9,7 +9,6 @@ from bkctl.errors import CorruptionError
 from bkctl.process.events import JobRange
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.keys import describe_ends
-from bkctl.ui.terminal.printable import printable
 
 _MAX_SHOWN_KEY = 60
 # The exceptions raised by writing to a closed, full or destroyed stream.
@@ -25,11 +24,11 @@ def failure_line(
     range that the run may retry is only called unfinished, and its message is left out.
     """
     start, end = describe_ends(backup_range.raw_start_key, backup_range.raw_end_key, _MAX_SHOWN_KEY)
-    why = f"{kind}: {redaction.text(log.one_line(message))}" if message else kind
+    why = f"{kind}: {log.one_line(message)}" if message else kind
     # Only the retries show whether the store is corrupt, or was removing a dropped table.
     cause = "" if kind == CorruptionError.kind else f": {kind}"
     outcome = f"is unfinished{cause}" if may_retry else f"failed: {why}"
-    return printable(f"region {backup_range.region.id} [{start}, {end}) {outcome}")
+    return f"region {backup_range.region.id} [{start}, {end}) {outcome}"
 
 
 class QuietStream:
@@ -48,9 +47,8 @@ class QuietStream:
 
     def line(self, text: str) -> None:
         """Write a redacted and escaped line to the stream and the log file, ignoring errors."""
-        text = printable(redaction.text(text))
         log.record(text)
-        self.write(text + "\n")
+        self.write(redaction.shown(text) + "\n")
         self.flush()
 
     def flush(self) -> None:

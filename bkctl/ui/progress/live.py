@@ -62,9 +62,9 @@ class RichListener(PeriodicListener):
 
     def range_failed(self, worker: int, backup_range: JobRange, kind: str, message: str) -> None:
         line = failure_line(backup_range, kind, message, may_retry=self.tally.may_retry)
-        log.record(redaction.text(line))
+        log.record(line)
         super().range_failed(worker, backup_range, kind, message)
-        self._console.print(Text(line, self._failure_style), soft_wrap=True)
+        self._console.print(Text(redaction.shown(line), self._failure_style), soft_wrap=True)
         self._live.refresh()
 
     def finished(self) -> None:
@@ -114,7 +114,7 @@ class RichListener(PeriodicListener):
 
 
 def _worker_line(number: int, work: ActiveRange) -> Text:
-    start = describe_key(work.backup_range.raw_start_key, "(start)")
+    start = redaction.text(describe_key(work.backup_range.raw_start_key, "(start)"))
     return Text(
         f"worker {number}: region {work.backup_range.region.id} from "
         f"{shorten_middle(start, _KEY_WIDTH)}, {format_count(work.kvs, 'key')}",

@@ -16,7 +16,7 @@ from bkctl.ui.reports.keyspaces import print_keyspaces
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
-from bkctl.ui.terminal.keys import describe_ends, shorten_middle, with_names
+from bkctl.ui.terminal.keys import describe_ends, name_keys, shorten_middle
 from bkctl.ui.terminal.printable import printable
 from bkctl.ui.terminal.redaction import names
 from bkctl.ui.terminal.rows import Row, print_rows
@@ -308,11 +308,11 @@ def _print_report(page: Page, details: BackupDetails) -> None:
     if report.merged_from:
         page.line(f"  merged from {' → '.join(report.merged_from)}")
     for error in page.limited(report.errors, _MAX_LISTED, "error"):
-        page.line(f"  region {error.region_id}: {error.kind}: {with_names(error.message)}")
+        page.line(f"  region {error.region_id}: {error.kind}: {name_keys(error.message)}")
     for lost in page.limited(report.lost, _MAX_LISTED, "lost range"):
-        page.line(f"  lost {format_key_range(lost.keys)}: {with_names(lost.reason)}")
+        page.line(f"  lost {format_key_range(lost.keys)}: {name_keys(lost.reason)}")
     for each in page.limited(report.uncertain, _MAX_LISTED, "uncertain range"):
-        page.line(f"  uncertain {format_key_range(each.keys)}: {with_names(each.reason)}")
+        page.line(f"  uncertain {format_key_range(each.keys)}: {name_keys(each.reason)}")
     for line in damage_lines(report.lost, report.uncertain):
         page.line(f"  {line}")
     for repair in page.limited(report.repairs, _MAX_LISTED, "warning"):

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import format_ts
 from bkctl.repository.read.chain_reader import Answer, KeyState
 from bkctl.tidb.values.json_values import as_json, as_text
-from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_key, key_text, shorten_middle
 from bkctl.ui.terminal.output import UNLIMITED_WIDTH, Page
+from bkctl.ui.terminal.printable import printable
 
 if TYPE_CHECKING:
     from bkctl.repository.read.row_decoder import Entry, Row
@@ -61,7 +62,7 @@ def print_answer(page: Page, entry: Entry) -> None:
     """
     answer = entry.answer
     value = answer.value or b""
-    page.line(page.bold(describe_key(answer.key)))
+    page.line(page.bold(key_text(answer.key)))
     if entry.row is None:
         page.line(f"  value   {format_value(value)}")
     else:
@@ -91,7 +92,7 @@ def pair_line(page: Page, raw_key: bytes, value: bytes, row: Row | None) -> str:
     If the value was decoded as a TiDB table row, the row's columns are shown instead of the raw
     value.
     """
-    key = describe_key(raw_key)
+    key = key_text(raw_key)
     if row is not None:
         key = shorten_middle(key, page.width // 2)  # the columns of a clustered key are in the row
         return f"{page.bold(key)}  {row_in_line(row, page.width - len(key) - 2)}"
@@ -129,7 +130,7 @@ def row_lines(page: Page, row: Row, indent: str) -> Iterator[str]:
         if page.width < UNLIMITED_WIDTH and len(text) > _LONGEST:
             text = f"{text[:_LONGEST]}… ({len(value or b''):,} bytes)"
         for start in range(0, len(text), room):
-            yield f"{indent}{'' if start else name:{width}}{text[start : start + room]}"
+            yield f"{indent}{'' if start else printable(name):{width}}{text[start : start + room]}"
 
 
 def row_in_line(row: Row, room: int) -> str:
@@ -137,7 +138,7 @@ def row_in_line(row: Row, room: int) -> str:
 
     Long column values are truncated first.
     """
-    cells = [(name, value_in_line(value)) for name, value in row.items()]
+    cells = [(printable(name), value_in_line(value)) for name, value in row.items()]
     line = " ".join(f"{name}={text}" for name, text in cells)
     if len(line) > room:
         line = " ".join(f"{name}={_cut(text, _SHORT)}" for name, text in cells)
@@ -160,7 +161,7 @@ def value_in_line(value: bytes | None) -> str:
 
 
 def _quoted(text: str) -> str:
-    return json.dumps(text, ensure_ascii=False)
+    return printable(json.dumps(text, ensure_ascii=False))
 
 
 def _cut(text: str, room: int) -> str:

@@ -18,7 +18,7 @@ from bkctl.tidb.tablecodec import INDEX_SIZE, MAX_TABLE_ID, RECORD_SIZE, part_of
 from bkctl.tidb.values.int_text import number_texts
 from bkctl.tidb.values.json_values import as_json
 from bkctl.ui.reports.key_values import format_value, pair_line, value_in_line
-from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.keys import key_text
 from bkctl.ui.terminal.output import ROW_SEPARATOR, UNLIMITED_WIDTH, Page
 from bkctl.ui.terminal.printable import printable
 from bkctl.ui.terminal.text_batches import (
@@ -145,7 +145,7 @@ def _stored_values(values: ByteStrings) -> list[Piece]:
 
 
 def _keys(keys: ByteStrings) -> list[Piece]:
-    """Format a batch of sorted keys readably, such as `t100_r500`, as `describe_key` does.
+    """Format a batch of sorted keys readably, such as `t100_r500`, as `key_text` does.
 
     Return fragments that `join_lines` concatenates into one string per key.
     """
@@ -163,13 +163,13 @@ def _keys(keys: ByteStrings) -> list[Piece]:
         is_usual = ~starting_with(tails, b"\xff") & (tails.lengths > (9 if is_row else 0))
         is_number = (tails.lengths == 8) & is_row
         pieces += (
-            text_where(describe_key(part.prefix).encode(), is_usual | is_number),
+            text_where(key_text(part.prefix).encode(), is_usual | is_number),
             *(text_where(b"_", is_usual), in_hex(strings_where(tails, is_usual))),
             *_row_ids(tails, is_number),
         )
         is_usual |= is_number
     rows = np.flatnonzero(~is_usual)
-    return [*pieces, texts_at(map(describe_key, keys.take(rows).tolist()), rows, len(keys))]
+    return [*pieces, texts_at(map(key_text, keys.take(rows).tolist()), rows, len(keys))]
 
 
 def _row_ids(handles: ByteStrings, is_number: Mask) -> Iterator[Piece]:

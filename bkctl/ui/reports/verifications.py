@@ -17,7 +17,7 @@ from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.reports.replicas import replica_failures, replica_lines, replicas_document
 from bkctl.ui.reports.row_checks import row_check_document, row_check_lines, row_finding_counts
 from bkctl.ui.terminal.human import format_count, format_duration
-from bkctl.ui.terminal.keys import describe_key, with_names
+from bkctl.ui.terminal.keys import describe_key, name_keys
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.redaction import key_in_hex
 
@@ -111,7 +111,7 @@ def _print_verdict(page: Page, found: Verification) -> None:
 
 def _print_damage(page: Page, found: Verification) -> None:
     for damage in page.limited(found.damages, _MAX_SHOWN):
-        page.line(f"  {with_names(str(damage))}")
+        page.line(f"  {name_keys(str(damage))}")
     for table in page.limited(found.damaged_tables, _MAX_SHOWN):
         page.line(f"  affected table: {table}")
     for line in row_lines(found.damaged_keys.ranges, known_tables()):
@@ -122,13 +122,13 @@ def _print_damage(page: Page, found: Verification) -> None:
 
 def _print_remarks(page: Page, found: Verification) -> None:
     for error in page.limited(found.errors, _MAX_SHOWN):
-        page.line(f"  error: {with_names(str(error))}")
+        page.line(f"  error: {name_keys(str(error))}")
     for notice in found.notices:
         page.line(f"  notice: {notice}")
     for hole in found.holes if found.status != "damaged" else ():
-        page.line(f"  gap: {with_names(str(hole))}")
+        page.line(f"  gap: {name_keys(str(hole))}")
     if found.uncovered:
-        keys = with_names(str(found.uncovered))
+        keys = name_keys(str(found.uncovered))
         page.line(f"  the backup never covered keys {keys}")
 
 

@@ -30,6 +30,7 @@ class TextColumn:
     def __init__(
         self, name: str, lines: list[str], *, below: list[str] | None = None, is_left: bool = False
     ) -> None:
+        lines = list(map(redaction.text, lines))  # Marks have no width.
         self.name, self._lines, self._below = name, lines, below
         self.width = max(len(name), *map(len, lines), *map(len, below or [""]))
         self._justify = str.ljust if is_left else str.rjust
@@ -122,7 +123,7 @@ def _key_column(
         both = known.get(raw_key)
         if both is None:
             both = known[raw_key] = (
-                shorten_middle(describe_key(raw_key), width),
+                shorten_middle(redaction.text(describe_key(raw_key)), width),
                 "" if redaction.is_on() else shorten_middle(raw_key.hex().upper(), width),
             )
         lines.append(both[0] if raw_key else when_empty)

@@ -15,9 +15,9 @@ import re
 
 from bkctl.codec.escaped import escaped
 from bkctl.tidb.tablecodec import table_of
-from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable
+from bkctl.user_data import private, replace_keys
 
 _NUMBER_SIZE = 8
 _SIGN_BIT = 1 << 63
@@ -33,35 +33,34 @@ _COLUMN_FLAGS = range(1, 8)
 _HEX_TABLE_KEY = re.compile(r"\b74(?:[0-9A-F]{2}){8,}\b…?")
 
 
-def describe_key(raw_key: bytes, when_empty: str = "") -> str:
-    """Format a raw user key readably, or return `when_empty` for an empty (unbounded) key."""
-    if not raw_key:
-        return when_empty
-    if redaction.is_on():
-        return redaction.MARK
+def key_text(raw_key: bytes) -> str:
+    """Format a raw user key readably, as data that the user has asked for."""
     return _tidb_key(raw_key) or escaped(raw_key)
 
 
-def with_names(text: str) -> str:
-    """Add the table's name after each hexadecimal TiDB key in a message, if the name is known."""
+def describe_key(raw_key: bytes, when_empty: str = "") -> str:
+    """Format a raw user key for a message, or return `when_empty` for an empty (unbounded) key."""
+    return private(key_text(raw_key)) or when_empty
 
-    def named(found: re.Match[str]) -> str:
-        digits = found[0].rstrip(_ELLIPSIS)
-        raw_key = bytes.fromhex(digits)
-        if naming.table_name(table_of(raw_key) or 0) is None:
-            return found[0]
-        return f"{found[0]} ({describe_key(raw_key)}{found[0][len(digits) :]})"
 
-    if redaction.is_on() or not naming.is_known():
-        return text
-    return _HEX_TABLE_KEY.sub(named, text)
+def name_keys(text: str) -> str:
+    """Add the table's name to each TiDB key that is marked in a message, if the name is known."""
+    return replace_keys(text, lambda keys: _HEX_TABLE_KEY.sub(_named, keys))
+
+
+def _named(found: re.Match[str]) -> str:
+    digits = found[0].rstrip(_ELLIPSIS)
+    raw_key = bytes.fromhex(digits)
+    if naming.table_name(table_of(raw_key) or 0) is None:
+        return found[0]
+    return f"{found[0]} ({key_text(raw_key)}{found[0][len(digits) :]})"
 
 
 def shorten_middle(text: str, width: int) -> str:
     """Shorten text to `width` characters by eliding its middle; 0 or less means no limit.
 
     Both ends are kept, because a key's start shows its table and its end distinguishes it from its
-    neighbours.
+    neighbours. The text must not have marks.
     """
     if width <= 0 or len(text) <= width:
         return text
@@ -78,7 +77,11 @@ def describe_ends(
     Different keys still look different after shortening. `unbounded` has the texts to show for an
     empty start key and an empty end key.
     """
-    start, end = describe_key(start_key, unbounded[0]), describe_key(end_key, unbounded[1])
+    start, end = _distinct(key_text(start_key), key_text(end_key), width)
+    return private(start) or unbounded[0], private(end) or unbounded[1]
+
+
+def _distinct(start: str, end: str, width: int) -> tuple[str, str]:
     short = shorten_middle(start, width), shorten_middle(end, width)
     if short[0] != short[1]:
         return short

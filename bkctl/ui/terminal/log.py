@@ -29,6 +29,7 @@ from bkctl.process.files.ownership import open_output
 from bkctl.ui.terminal import quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable
+from bkctl.user_data import unmarked
 from bkctl.verdict.kinds import Level
 from bkctl.verdict.notice import Message
 
@@ -89,12 +90,14 @@ def redact_file(wanted: bool) -> None:
     _CurrentLog.is_redacted = wanted
 
 
-def record(line: str) -> None:
-    """Append a line to the log file, if there is one, without writing it to stderr."""
+def record(text: str) -> None:
+    """Append a line of text to the log file, if there is one, without writing it to stderr."""
+    _append(redaction.shown(text, is_secret=_CurrentLog.is_redacted))
+
+
+def _append(line: str) -> None:
     if _CurrentLog.file is None:
         return
-    if _CurrentLog.is_redacted:
-        line = _redacted(line)
     # Use a single write, because several runs may share the file.
     content = (line if is_json() else f"{_now()} {line}") + "\n"
     try:
@@ -107,12 +110,6 @@ def record(line: str) -> None:
             f"--log-file {path}: cannot be written any more ({e.strerror}); check the free space "
             "on its volume",
         )
-
-
-def _redacted(line: str) -> str:
-    with contextlib.suppress(ValueError):  # A text line is no JSON.
-        return json.dumps(redaction.strictly(json.loads(line)))
-    return redaction.strictly(line)
 
 
 def is_json() -> bool:
@@ -131,7 +128,7 @@ def warning(event: str, message: str, **fields: object) -> None:
     --warnings-only prints it at once, unless it repeats an earlier one, and the metrics count it.
     """
     is_urgent = quiet.shows_warnings() and not has_warned(message)
-    _warnings.add(message)
+    _warnings.add(unmarked(message))
     _emit("warning", event, message, fields, is_urgent=is_urgent)
 
 
@@ -162,7 +159,7 @@ def tell_once(message: Message, event: str = "notice", **fields: object) -> None
 
 def has_warned(message: str) -> bool:
     """Return whether the running command has logged `message` as a warning."""
-    return message in _warnings
+    return unmarked(message) in _warnings
 
 
 def count_warnings() -> int:
@@ -199,27 +196,23 @@ def one_line(text: str) -> str:
 def _emit(
     level: str, event: str, message: str, fields: dict[str, object], *, is_urgent: bool = False
 ) -> None:
-    message = secrets.mask(one_line(message))
-    line = _format(level, event, _with_names(message), fields)
+    message = _with_names(one_line(message))
+    line = _format(level, event, message, fields)
     if level == "error" or is_urgent or not quiet.hold(line + "\n"):
         _write_to_stderr(line)
     # This comes last, because the file may be on a hung mount.
-    record(_format(level, event, message, fields) if _CurrentLog.is_redacted else line)
+    is_secret = _CurrentLog.is_redacted
+    _append(_format(level, event, message, fields, is_secret=True) if is_secret else line)
 
 
-def _format(level: str, event: str, message: str, fields: dict[str, object]) -> str:
-    message = redaction.text(message)
+def _format(
+    level: str, event: str, message: str, fields: dict[str, object], *, is_secret: bool = False
+) -> str:
+    message = secrets.mask(redaction.text(message, is_secret=is_secret))
     if not is_json():
         return _PREFIXES[level] + printable(message)
     head = {"time": _now(), "level": level, "event": event, "message": message}
-    return secrets.mask(json.dumps(head | redaction.document(_unmarked(fields))))
-
-
-def _unmarked(fields: dict[str, object]) -> dict[str, object]:  # TEMPORARY
-    return {
-        k: redaction.text(v) if isinstance(v, str) and "\ufdd0" in v else v
-        for k, v in fields.items()
-    }
+    return secrets.mask(json.dumps(head | redaction.document(fields, is_secret=is_secret)))
 
 
 def _write_to_stderr(line: str) -> None:
@@ -232,15 +225,15 @@ def _write_to_stderr(line: str) -> None:
 
 
 def _with_names(message: str) -> str:
-    """Add the TiDB table's name after each hexadecimal row or index key in a log message.
+    """Add the TiDB table's name after each marked row or index key in a log message.
 
     The message is returned unchanged if the command has not loaded any table names.
     """
     if not naming.is_known():
         return message
-    from bkctl.ui.terminal.keys import with_names
+    from bkctl.ui.terminal.keys import name_keys
 
-    return with_names(message)
+    return name_keys(message)
 
 
 def _now() -> str:

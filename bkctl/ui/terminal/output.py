@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 from msgspec import Struct
 
@@ -41,15 +42,18 @@ def exact(value: object) -> object:
         return found
     if isinstance(value, list | tuple):
         return [exact(each) for each in value]
-    if isinstance(value, str):
-        return redaction.text(value) if "\ufdd0" in value else value  # TEMPORARY
     return value
 
 
-def print_json(document: object) -> None:
-    """Print exactly one JSON document on stdout."""
+def print_json(document: Any, data: Mapping[str, object] | None = None) -> None:
+    """Print exactly one JSON document on stdout.
+
+    `data` has further fields, which the user has asked for. They are printed as they are.
+    """
+    document = redaction.document(document)
+    document = exact(document if data is None else {**data, **document})
     # Write in chunks, because the document grows with the number of backups or ranges.
-    pieces = json.JSONEncoder(indent=2).iterencode(redaction.document(exact(document)))
+    pieces = json.JSONEncoder(indent=2).iterencode(document)
     while batch := "".join(itertools.islice(pieces, _PIECES)):
         sys.stdout.write(batch)
     sys.stdout.write("\n")
@@ -58,17 +62,20 @@ def print_json(document: object) -> None:
 class OutputRows(Struct, frozen=True):
     """Tabular data to be printed as JSON objects, one object per row.
 
-    `columns` holds the field names, and each row holds the values in the same order.
+    `columns` holds the field names, and each row holds the values in the same order. The
+    columns in `data` are what the user has asked for. They are printed as they are, and must not
+    contain marked text.
     """
 
     columns: Sequence[str]
     rows: Iterable[Sequence[object]]
+    data: Sequence[str] = ()
 
     def lines(self) -> Iterator[str]:
         """Yield each row as a JSON object on one line."""
         members = ", ".join(f"{_quoted(name).replace('%', '%%')}: %s" for name in self.columns)
         line = f"{{{members}}}"
-        for row in redaction.rows(self.columns, self.rows):
+        for row in redaction.rows(self.columns, self.rows, self.data):
             yield line % tuple(
                 [
                     _quoted(value)
@@ -110,7 +117,7 @@ def print_json_lists(
     """
     write = sys.stdout.write
     write("{")
-    for name, value in (fields or {}).items():
+    for name, value in redaction.document(dict(fields or {})).items():
         write(f"\n  {_quoted(name)}: {json.dumps(exact(value))},")
     separator = ""
     for name, rows in lists:
@@ -164,18 +171,18 @@ class Page(Struct, frozen=True):
     def line(self, text: str) -> None:
         """Print one line, redacted and escaped, leaving any wrapping to the terminal."""
         if not self._styled:
-            self._write(_redact_and_escape(text))
+            self._write(redaction.shown(text))
             return
         segments, unused = [], []
         for piece in self._styled:
             before, found, after = text.partition(piece)
             if found:
-                segments += [_redact_and_escape(before), piece]
+                segments += [redaction.shown(before), piece]
                 text = after
             else:
                 unused.append(piece)
         self._styled[:] = unused[-_MAX_UNUSED:]
-        segments.append(_redact_and_escape(text))
+        segments.append(redaction.shown(text))
         self._write("".join(segments))
 
     def limited[Item](self, items: Sequence[Item], most: int, noun: str = "") -> Iterator[Item]:
@@ -217,10 +224,6 @@ class Page(Struct, frozen=True):
     def _style(self, begin: str, text: str) -> str:
         if not self.is_styled:
             return text
-        piece = f"{begin}{_redact_and_escape(text)}\x1b[0m"
+        piece = f"{begin}{redaction.shown(text)}\x1b[0m"
         self._styled.append(piece)
         return piece
-
-
-def _redact_and_escape(text: str) -> str:
-    return printable(redaction.text(text))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, structs
 
-from bkctl.ui.terminal.printable import printable
+from bkctl.ui.terminal.redaction import shown
 
 if TYPE_CHECKING:
     from bkctl.ui.terminal.output import Page
@@ -23,8 +23,8 @@ class Row(Struct, frozen=True):
     below: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        # Escape the cells now, so that column widths match the printed text.
-        structs.force_setattr(self, "cells", tuple(map(printable, self.cells)))
+        # Render the cells now, so that column widths match the printed text.
+        structs.force_setattr(self, "cells", tuple(map(shown, self.cells)))
 
 
 def print_rows(page: Page, header: tuple[str, ...], rows: Sequence[Row]) -> None:

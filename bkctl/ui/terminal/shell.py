@@ -6,6 +6,8 @@ import os
 import shlex
 from collections.abc import Sequence
 
+from bkctl.user_data import private, unmarked
+
 
 def shell_command(arguments: Sequence[str], program: str = "bkctl") -> str:
     """Return a command line that a shell splits into `program` and `arguments`."""
@@ -13,6 +15,8 @@ def shell_command(arguments: Sequence[str], program: str = "bkctl") -> str:
 
 
 def _quoted(argument: str) -> str:
+    if (plain := unmarked(argument)) != argument:
+        return private(_quoted(plain))
     if argument.isprintable():
         return shlex.quote(argument)
     # Output escapes such characters, so they must be in a form that the shell converts back.

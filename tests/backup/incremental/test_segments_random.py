@@ -261,7 +261,6 @@ def test_redacted_report_has_no_keys(nights, monkeypatch):
     assert has_keys(document)
     monkeypatch.setattr(redaction._Current, "is_on", True)
     assert not has_keys(redaction.document(document))
-    assert not has_keys(redaction.text(json.dumps(document)))
     assert redaction.document(document)["backupmeta_sha256"] == document["backupmeta_sha256"]
 
 

@@ -11,7 +11,7 @@ from bkctl.tidb.schema.meta_reader import TableInfo, read_database, read_table
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.schema.table_names import TableNames
 from bkctl.ui.terminal import table_names as naming
-from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.keys import key_text
 from tests.tidb.made import (
     eb,
     index,
@@ -79,7 +79,7 @@ def test_table_names_in_keys_are_case_insensitive(text: str, raw_key: bytes) -> 
 def test_a_displayed_key_parses_back_to_the_same_key(raw_key: bytes) -> None:
     naming.use(TableNames.of(TABLES))
     try:
-        shown = describe_key(raw_key)
+        shown = key_text(raw_key)
     finally:
         naming.use(None)
     assert "." in shown

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.keys import KeyRange, KeySet
-from bkctl.ui.terminal.keys import describe_ends, describe_key, with_names
+from bkctl.ui.terminal.keys import describe_ends, key_text, name_keys
+from bkctl.user_data import private
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.support.crashed_stores import Log, made, write
@@ -121,6 +122,6 @@ def test_the_ends_of_a_range_are_shown_apart():
 
 def test_a_clustered_key_is_not_shown_as_a_row_id():
     key = key_of(7, 1, 2)
-    assert describe_key(key[:19]) == "t7_r_0380000000000000"
-    assert describe_key(key[:20]) == "t7_r_038000000000000001"
-    assert "_r-" not in with_names(f"{key[:19].hex().upper()}…")
+    assert key_text(key[:19]) == "t7_r_0380000000000000"
+    assert key_text(key[:20]) == "t7_r_038000000000000001"
+    assert "_r-" not in name_keys(private(f"{key[:19].hex().upper()}…", has_keys=True))

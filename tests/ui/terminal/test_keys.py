@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from bkctl.codec.escaped import escaped
 from bkctl.commands.parsing.keys import KeyFormat, parse_key
-from bkctl.ui.terminal.keys import describe_key, shorten_middle
+from bkctl.ui.terminal.keys import describe_key, key_text, shorten_middle
 
 SIGN_BIT = 1 << 63
 
@@ -28,7 +28,7 @@ def number(value: int) -> bytes:
     ],
 )
 def test_tidb_keys_are_formatted_and_parsed_back(raw_key: bytes, text: str) -> None:
-    assert describe_key(raw_key) == text
+    assert key_text(raw_key) == text
     assert parse_key(text, KeyFormat.HEX) == raw_key
     assert parse_key(text, KeyFormat.TABLE) == raw_key
 
@@ -43,18 +43,18 @@ def test_every_formatted_table_key_parses_back(
     table: int, mark: bytes, id_: int, tail: bytes
 ) -> None:
     raw_key = b"t" + number(table) + (mark + number(id_) + tail if mark else b"")
-    assert parse_key(describe_key(raw_key), KeyFormat.HEX) == raw_key
+    assert parse_key(key_text(raw_key), KeyFormat.HEX) == raw_key
 
 
 @pytest.mark.parametrize(
     "raw_key", [b"test_something_else", b"t" + number(-5), b"t" + number(100) + b"zzz", b"t100"]
 )
 def test_other_keys_that_begin_with_t_are_text(raw_key: bytes) -> None:
-    assert describe_key(raw_key) == escaped(raw_key)
+    assert key_text(raw_key) == escaped(raw_key)
 
 
 def test_unprintable_bytes_are_escaped() -> None:
-    assert describe_key(b"a b\\\n\x00\xff") == "a b\\\\\\n\\x00\\xff"
+    assert key_text(b"a b\\\n\x00\xff") == "a b\\\\\\n\\x00\\xff"
 
 
 def test_an_empty_key_is_shown_as_its_placeholder() -> None:
@@ -71,7 +71,7 @@ def test_escaped_text_is_printable_and_parses_back(raw_key: bytes) -> None:
 
 @given(st.binary(max_size=60))
 def test_every_key_is_described_in_one_printable_line(raw_key: bytes) -> None:
-    assert describe_key(raw_key, "-").isprintable()
+    assert key_text(raw_key).isprintable()
 
 
 @given(st.text(max_size=40), st.integers(2, 50))

@@ -13,6 +13,7 @@ from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_csv
 from bkctl.ui.terminal.printable import printable
+from bkctl.ui.terminal.redaction import shown
 from tests.support.console import bkctl
 from tests.ui.runs import Clock, backup_range
 
@@ -96,7 +97,7 @@ def test_failures_on_a_display_are_printable(mode: str) -> None:
 
 
 def test_the_entire_failure_line_is_printable() -> None:
-    assert failure_line(backup_range(5), "\x1b", "\x9b").isprintable()
+    assert shown(failure_line(backup_range(5), "\x1b", "\x9b")).isprintable()
 
 
 def test_progress_stream_lines_are_printable() -> None:

@@ -1,18 +1,22 @@
 from __future__ import annotations
 
-import ast
+import json
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-import bkctl
+from bkctl.codec.json_struct import Sentence, decode, encode
+from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.ui.terminal import redaction
-from bkctl.ui.terminal.keys import describe_key, with_names
+from bkctl.tidb.schema.table_names import TableNames
+from bkctl.ui.terminal import log, redaction, table_names
+from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.output import OutputRows, Page, print_csv, print_json, print_json_lists
+from bkctl.ui.terminal.rows import Row, print_rows
+from bkctl.ui.terminal.shell import shell_command
+from bkctl.user_data import private, private_key
+from tests.support.console import bkctl
 
-PACKAGE = Path(bkctl.__file__).parent
-# The hardest to tell from a number: it has no letter.
 KEY = b"1234"
 
 
@@ -23,80 +27,63 @@ def _redacting() -> Iterator[None]:
     redaction.use(False)
 
 
-def messages_with_keys() -> Iterator[tuple[str, str]]:
-    """Yield each of bkctl's f-strings with a hexadecimal key, filled with KEY, and its location."""
-    for path in sorted(PACKAGE.rglob("*.py")):
-        # Keys for people have their own way, which is to be tested below.
-        if path.parent.name in ("proto", "bench") or path == PACKAGE / "ui/terminal/keys.py":
-            continue
-        # Every test process runs this during collection, and parsing all modules takes seconds.
-        if ".hex()" not in (source := path.read_text()):
-            continue
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.JoinedStr) and ".hex().upper()" in ast.unparse(node):
-                yield "".join(map(filled, node.values)), f"{path.name}:{node.lineno}"
-
-
-def filled(part: ast.expr) -> str:
-    if isinstance(part, ast.Constant):
-        return str(part.value)
-    return KEY.hex().upper() if ".hex().upper()" in ast.unparse(part) else "7"
-
-
-@pytest.mark.parametrize(
-    "message", [pytest.param(text, id=where) for text, where in messages_with_keys()]
-)
-def test_no_message_reveals_a_key(message: str) -> None:
-    assert KEY.hex() not in redaction.text(message)
-
-
 @pytest.mark.parametrize("key", [KEY, KEY * 50])
 def test_a_range_reveals_no_key(key: bytes) -> None:
     assert redaction.text(str(KeySet((KeyRange(b"0" + key, b"1" + key),)))) == "[?, ?)"
 
 
-@pytest.mark.parametrize(
-    ("message", "shown"),
-    [
-        (
-            "key is locked: key 7480FF, primary 31, start_ts 44",
-            "key is locked: key ?, primary ?, start_ts 44",
-        ),
-        ("keys [61, 62), [, 31), [31, ) and 3 more", "keys [?, ?), [, ?), [?, ) and 3 more"),
-        ("keys 3132 to the end", "keys ? to the end"),
-        ("--start-key: 'a b' is no hexadecimal key", "--start-key: ? is no hexadecimal key"),
-        ("--start-key: 'a b' is not a hexadecimal key", "--start-key: ? is not a hexadecimal key"),
-        ("--end-key: xyz is not hexadecimal", "--end-key: ? is not hexadecimal"),
-        ("3132 is no memcomparable key", "? is no memcomparable key"),
-        ("3132 is not a memcomparable key", "? is not a memcomparable key"),
-        ("--filter 'a.b.c': '.c' is left over", "--filter ? is left over"),
-        ("limited to tables that fit a.b !c.d", "limited to tables that fit ?"),
-    ],
-)
-def test_user_data_is_replaced_by_a_question_mark(message: str, shown: str) -> None:
-    assert redaction.text(message) == shown
-
-
-@pytest.mark.parametrize(
-    "message",
-    [
-        "20261123T101500.000Z-full: published",
-        "window  440000000000500000 to 440000000001000000",
-        "4,512 keys, 777.2 KiB, crc64xor fb84210351cab8aa, 1234567812345678",
-        "1_22_3_4355a46b19d348dc2f57c046f8ef63d4538ebb936000f3c9ee954a27460dd865_16_write.sst",
-        "store 12, region 4096 has epoch 10; keys are out of order; [12, 14]",
-        "3132 is nothing but a number",
-        "--update and --filter exclude each other: tables change their keys",
-    ],
-)
-def test_other_text_is_not_redacted(message: str) -> None:
-    assert redaction.text(message) == message
-
-
 def test_human_readable_keys_are_redacted() -> None:
-    assert describe_key(KEY) == "?"
-    assert describe_key(b"", "(start)") == "(start)"
-    assert with_names("key 74800000000000000A") == "key 74800000000000000A"
+    assert redaction.text(describe_key(KEY)) == "?"
+    assert redaction.text(describe_key(b"", "(start)")) == "(start)"
+
+
+@pytest.mark.parametrize(("is_on", "shown"), [(True, "table ?!"), (False, "table a.b!")])
+def test_every_way_out_renders_marks(capsys, monkeypatch, is_on: bool, shown: str) -> None:
+    redaction.use(is_on)
+    message = f"table {private('a.b')}!"
+    page = Page(80, is_styled=True)
+    page.line(f"{page.bold(message)} {message}")
+    print_json({"notes": [{"text": message}]})
+    print_json_lists([("rows", OutputRows(("a", "b"), [(message, [message])]))], {"c": message})
+    print_csv(("a",), [(message,)])
+    log.info("note", message)
+    monkeypatch.setattr(log._CurrentLog, "format", log.LogFormat.JSON)
+    log.info("note", message, reasons=[message])
+    assert "".join(capsys.readouterr()).count(shown) == 10
+
+
+def test_marks_have_no_width_in_a_table(capsys) -> None:
+    redaction.use(False)
+    print_rows(Page(80, is_styled=False), ("a", "b"), [Row((private("xy"), "1"))])
+    assert capsys.readouterr().out == " a  b\nxy  1\n"
+
+
+def test_requested_data_keeps_the_characters_that_serve_as_marks(capsys) -> None:
+    redaction.use(False)
+    value = private("a")
+    print_json({}, data={"row": {"c": value}})
+    assert json.loads(capsys.readouterr().out) == {"row": {"c": value}}
+    print_json_lists([("rows", OutputRows(("c",), [(value,)], data=("c",)))])
+    assert json.loads(capsys.readouterr().out) == {"rows": [{"c": value}]}
+
+
+def test_only_a_marked_key_gets_the_name_of_its_table(capsys) -> None:
+    redaction.use(False)
+    table_names.use(TableNames({10: "a.b"}, {}))
+    key = "74800000000000000A"
+    log.info("note", f"{private_key(bytes.fromhex(key))}: {shell_command([private(key)])}")
+    assert capsys.readouterr().err == f"bkctl: {key} (a.b): bkctl {key}\n"
+
+
+def test_a_sentence_is_stored_without_marks_and_is_read_as_private() -> None:
+    stored = encode([f"table {private('a.b')}", ""])
+    assert stored == b'["table a.b", ""]'
+    assert list(map(redaction.text, decode(stored, list[Sentence]))) == ["?", ""]
+
+
+def test_an_expected_error_matches_without_its_marks() -> None:
+    with pytest.raises(UsageError, match=r"^table a\.b is gone$"):
+        raise UsageError(f"table {private('a.b')} is gone")
 
 
 def test_a_redacted_json_document_keeps_its_structure() -> None:
@@ -105,7 +92,7 @@ def test_a_redacted_json_document_keeps_its_structure() -> None:
         "start_key": "",
         "end_key": "31",
         "tables": ["a.b", "c.d"],
-        "errors": [{"message": "key 31 is gone", "region_id": 31}],
+        "errors": [{"message": f"key {private(31)} is gone", "region_id": 31}],
         "key": None,
     }
     assert redaction.document(document) == {
@@ -116,5 +103,17 @@ def test_a_redacted_json_document_keeps_its_structure() -> None:
         "errors": [{"message": "key ? is gone", "region_id": 31}],
         "key": None,
     }
-    redaction.use(False)
-    assert redaction.document(document) is document
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+def test_only_the_log_file_of_a_command_with_a_key_is_redacted(tmp_path, log_format):
+    for name, words, env in (
+        ("plain", (), {}),
+        ("typed", ("--crypter.key-file", "key"), {}),
+        ("environment", (), {"BKCTL_CRYPTER_KEY": "11" * 32}),
+    ):
+        to = "--storage", tmp_path, "--log-file", tmp_path / name, "--log-format", log_format
+        done = bkctl("scan", *to, "--limit", "secret", *words, env=env)
+        logged = (tmp_path / name).read_text()
+        assert "secret" in done.stderr
+        assert ("--limit" in logged, "secret" in logged) == (True, name == "plain")
