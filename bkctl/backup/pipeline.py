@@ -157,7 +157,7 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
             attempts.open_stores(request, partial(_for_comparison, context=context)) as source,
             lock_repository(request, source) as repository,
         ):
-            catalog = admit(source.stores, repository.storage, context.notify)
+            catalog = admit(source.stores, request.scope.end_ts, repository.storage, context.notify)
             if outvoted := follow_replica_findings(request, source, repository.storage):
                 request = structs.replace(request, outvoted=outvoted)
                 continue  # The replicas have differed before, so they are compared first.

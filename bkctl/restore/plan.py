@@ -56,7 +56,7 @@ class RestoreRequest(Struct, frozen=True):
     - `skips_damaged`: restore what survives in corrupt files.
     - `replay_seconds`: how long it took to apply a log backup.
     - `verdict`: raises or records the refusals that `--overrule` can overrule.
-    - `tell_of_choice`: gets the plan's `damaged_newer` and the warnings about the choice of the
+    - `tell_of_choice`: gets the warnings about the choice of the
       backup, before anything is written.
     """
 
@@ -71,9 +71,7 @@ class RestoreRequest(Struct, frozen=True):
     skips_damaged: bool = False
     replay_seconds: float = 0.0
     verdict: Verdict = field(default_factory=Verdict)
-    tell_of_choice: Callable[[Sequence[str], Sequence[Message]], None] = lambda corrupt, warnings: (
-        None
-    )
+    tell_of_choice: Callable[[Sequence[Message]], None] = lambda warnings: None
 
     def started_at(self) -> float:
         """Return the monotonic time that counts as the start, if the restore starts now."""
@@ -86,7 +84,6 @@ class RestorePlan(Struct, frozen=True):
     - `chain`, `files`: the backups and their SST files, in the order of restoring.
     - `left_out`: the number of files that have none of the requested keys.
     - `findings`: corruption found in the backups.
-    - `damaged_newer`: the names of corrupt backups that may be newer than the selected one.
     - `holes`: the key ranges for which the backup chain is incomplete.
     - `uncovered`: the key ranges that the chain never covered. Those that its table filter
       excluded count only if the restore's own filter selects them, and no system table does.
@@ -108,7 +105,6 @@ class RestorePlan(Struct, frozen=True):
     findings: tuple[Finding, ...]
     loaded: LoadedChain
     schemas: LoadedChain
-    damaged_newer: tuple[str, ...] = ()
     holes: tuple[ChainHole, ...] = ()
     uncovered: KeySet = NO_KEYS
     limited_to: KeyRange | None = None
@@ -191,10 +187,9 @@ def make_restore_plan(
     loaded, findings = load_checked_chain(storage, chain, verify=request.fetching.verify)
     loaded.check_key(request.backup.cipher)
     plaintext = loaded.check_plaintext(request.backup.cipher)
-    passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
     warnings = *catalog.choice_warnings(chain[-1], name, at, store_id=store_id), *plaintext
-    request.tell_of_choice(passed_over, warnings)
-    request.backup.gate.note_choice(passed_over, warnings)
+    request.tell_of_choice(warnings)
+    request.backup.gate.note_choice(warnings)
     coverage = loaded.coverage
     requested = KeySet.of([request.keys])
     salvage, lost, file_findings = None, list[Loss](), list[Finding]()
@@ -249,7 +244,6 @@ def make_restore_plan(
         tuple(findings),
         loaded,
         schemas,
-        passed_over,
         holes,
         (coverage.uncovered & requested) - (coverage.excluded & optional),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,

@@ -2,7 +2,8 @@
 
 An end timestamp from a clock that is minutes ahead is still in the cluster's future. A later commit
 in any snapshot rules that out. If there is none, the cluster is idle or the clock is wrong, and a
-second set of snapshots tells which: an idle cluster has no new commit in it.
+second set of snapshots tells which: an idle cluster has no new commit in it. A new commit shows
+the cluster's own time, which then limits the end timestamp.
 """
 
 from __future__ import annotations
@@ -12,8 +13,7 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from bkctl.codec.tso import IN_FLIGHT, compose, format_ts
-from bkctl.errors import UsageError
+from bkctl.codec.tso import IN_FLIGHT, compose
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.source.dispatch.unchanged_files import recorded_max_ts
 
@@ -25,31 +25,32 @@ if TYPE_CHECKING:
 _MAX_CLOCK_ERROR_SECONDS = 86400
 
 
-def check_cluster_time(opened: RenewableStores, end_ts: int, started_at: float) -> None:
-    """Raise UsageError if the cluster still commits at or before `end_ts`.
+def limit_by_commits(opened: RenewableStores, end_ts: int, started_at: float) -> int:
+    """Return the latest end timestamp if the cluster still commits before `end_ts`, else MAX_TS.
 
     `started_at` is when the snapshots began. They are replaced if they have no later commit.
     """
     if end_ts < compose(int((started_at - _MAX_CLOCK_ERROR_SECONDS) * 1000)):
-        return
+        return MAX_TS
     proof = _proving_ts(end_ts, started_at)
     if (before := newest_commit(opened.stores, proof)) >= proof:
-        return
+        return MAX_TS
     started_at = time.time()
     opened.renew()
     proof = _proving_ts(end_ts, started_at)
-    if before < (newest := newest_commit(opened.stores, proof)) < proof:
-        raise UsageError(
-            f"cannot read running stores as of {format_ts(end_ts)}: their cluster has just "
-            f"committed at {format_ts(newest)}, so this machine's clock is ahead, and transactions "
-            "may be incomplete. Correct the clock, or specify --pd"
-        )
+    if not before < (newest := newest_commit(opened.stores, proof)) < proof:
+        return MAX_TS
+    # Either commit gives a time that the cluster had reached when the new snapshots began.
+    return max(before, newest - _since(started_at)) - IN_FLIGHT
+
+
+def _since(started_at: float) -> int:
+    return compose(max(0, int((time.time() - started_at) * 1000)))
 
 
 def _proving_ts(end_ts: int, started_at: float) -> int:
     """Return the commit timestamp that shows that `end_ts` had passed when the snapshots began."""
-    elapsed = compose(max(0, int((time.time() - started_at) * 1000)))
-    return end_ts + min(elapsed, IN_FLIGHT // 2)
+    return end_ts + min(_since(started_at), IN_FLIGHT // 2)
 
 
 def newest_commit(stores: Stores, enough: int) -> int:

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import LowSpaceError, ReaderLostError
+from bkctl.codec.tso import format_ts
+from bkctl.errors import LowSpaceError, ReaderLostError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.process.folders import PrivateFolder
 from bkctl.raft.salvaged_stores import SalvagedStores, open_salvaged_stores
-from bkctl.source.cluster_time import check_cluster_time
+from bkctl.source.cluster_time import limit_by_commits
 from bkctl.source.consistent_end import ending_by, limit_of
 from bkctl.source.dispatch.local_executor import LocalExecutor, check_store
 from bkctl.source.dispatch.lost_readers import LostReaders
@@ -60,6 +61,7 @@ class StoreSource:
     def __init__(self, request: SourceRequest, context: RunContext, *, is_renewed: bool) -> None:
         self.request, self.context, self._is_renewed = request, context, is_renewed
         self.start_time = time.time()
+        self._limit_by_commits = MAX_TS
         self._omitted: list[UncoveredKeys] = []
         self._opened = RenewableStores(
             partial(open_request, request, context.executor, context.is_cancelled, context.notify)
@@ -91,18 +93,29 @@ class StoreSource:
     @property
     def latest_end(self) -> int:
         """The latest timestamp as of which the snapshots have only whole transactions."""
-        return limit_of(self.request, self.stores, self.start_time)
+        return min(limit_of(self.request, self.stores, self.start_time), self._limit_by_commits)
 
     def consistent(self, scope: Scope, *, may_move: bool) -> Scope:
         """Return `scope` with an end of at most `latest_end`; this may take new snapshots.
 
-        Raise UsageError if the end is later and may not move, or if the clock is far ahead.
+        Raise UsageError if the end is later and may not move.
         """
         limit, cluster = self.latest_end, self.request.cluster
         scope = ending_by(scope, limit, self.context.notify, may_move=may_move)
-        if limit != MAX_TS and (cluster is None or cluster.settled is None):
-            check_cluster_time(self._opened, scope.end_ts, self.start_time)
-        return scope
+        if limit == MAX_TS or (cluster is not None and cluster.settled is not None):
+            return scope
+        if (limit := limit_by_commits(self._opened, scope.end_ts, self.start_time)) == MAX_TS:
+            return scope
+        cause = "this machine's clock is ahead of the cluster's commits"
+        remedy = "Correct the clock, or specify --pd"
+        if not may_move or scope.start_ts > limit:
+            raise UsageError(
+                f"cannot read running stores as of {format_ts(scope.end_ts)}: {cause}, and "
+                f"transactions after {format_ts(limit)} may be incomplete. {remedy}"
+            )
+        self.context.notify(f"{cause}, so the stores are read as of {format_ts(limit)}. {remedy}")
+        self._limit_by_commits = limit
+        return replace(scope, end_ts=limit)
 
     def with_consistent_end[Request: SourceRequest](self, request: Request) -> Request:
         """Return `request` with the scope that `consistent` makes of its own."""

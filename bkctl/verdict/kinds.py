@@ -110,6 +110,12 @@ class Kind(Enum):
         "acknowledged writes may be missing; back up the cluster's other stores too if you have "
         "them",
     )
+    SLOW_CLOCK = Rule(
+        Level.LEFT_OUT, "scope", "backup {backup} was taken with this warning: {note}"
+    )
+    MISSING_WRITES = Rule(
+        Level.LEFT_OUT, "incomplete", "{missing}; use another backup if you have one"
+    )
 
     # Authentication.
     NOT_ADOPTED = Rule(
@@ -120,6 +126,32 @@ class Kind(Enum):
     )
 
     # The choice of a backup.
+    SKIPPED_CORRUPT = Rule(
+        Level.LEFT_OUT,
+        "damaged_backup",
+        "backup {backup} is corrupt and was skipped; run bkctl list for details",
+    )
+    SKIPPED_UNADOPTED = Rule(
+        Level.LEFT_OUT, "damaged_backup", "backup {backup} may be newer, but was skipped: {reason}"
+    )
+    SKIPPED_ENCRYPTED = Rule(
+        Level.LEFT_OUT, "scope", "backup {backup} was skipped and may be newer: it is {reason}"
+    )
+    SKIPPED_UNREADABLE = Rule(
+        Level.LEFT_OUT, "scope", "backup {backup} cannot be read and was skipped: {reason}"
+    )
+    SKIPPED_CLONE = Rule(
+        Level.LEFT_OUT,
+        "scope",
+        "using backup {chosen}. Backup {backup} is of another cluster that has recently been "
+        "backed up here, such as a clone or a successor; specify the backup that you mean by name",
+    )
+    COPY_LACKS_FINDINGS = Rule(
+        Level.LEFT_OUT,
+        "scope",
+        "backup {backup} may have findings that cannot be read, so its copy lacks them; copy it "
+        "again when they are readable",
+    )
 
     # Formats.
 
@@ -131,9 +163,7 @@ class Kind(Enum):
 
     # TEMPORARY: each use gets a kind of its own.
     UNTYPED_DOUBT = Rule(Level.LEFT_OUT, "incomplete", "{text}")
-    UNTYPED_SCOPE = Rule(Level.LEFT_OUT, "scope", "{text}")
     UNTYPED_GAPS = Rule(Level.LEFT_OUT, "gaps", "{text}")
-    UNTYPED_SKIPPED = Rule(Level.LEFT_OUT, "damaged_backup", "{text}")
 
     def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
         return getattr, (Kind, self.name)

@@ -144,8 +144,16 @@ def test_an_export_ends_two_minutes_ago(cluster, tmp_path):
     assert json.loads(done.stdout)["end_ts"] <= cluster.now() - IN_FLIGHT
 
 
-def test_a_clock_far_ahead_is_refused_unless_the_cluster_is_idle(cluster):
-    done = back_up(cluster, patch=CLOCK.format(3600) + BUSY)
-    assert done.returncode == 2, done.stderr
-    assert "this machine's clock is ahead" in done.stderr
+@pytest.mark.parametrize("ahead", [200, 3600])
+def test_a_clock_that_is_ahead_moves_only_the_default_end_back(cluster, ahead):
+    patch = CLOCK.format(ahead) + BUSY
+    done = back_up(cluster, "--end-ts", "-130s", patch=patch)
+    assert (done.returncode, "this machine's clock is ahead" in done.stderr) == (2, True)
+    done = back_up(cluster, patch=patch)
+    assert (done.returncode, "this machine's clock is ahead" in done.stderr) == (0, True)
+    assert json.loads(done.stdout)["end_ts"] <= cluster.now() - IN_FLIGHT
+    assert set(pairs_in(repository(cluster)).values()) == {b"old"}
+
+
+def test_a_clock_that_is_ahead_does_not_matter_to_an_idle_cluster(cluster):
     assert saved(cluster, back_up(cluster, "--warnings-only", patch=CLOCK.format(3600))) == {b"new"}

@@ -15,6 +15,7 @@ original does. There are two proofs, each of which needs all common stores to be
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from hashlib import blake2b
@@ -22,11 +23,11 @@ from itertools import takewhile
 from typing import TYPE_CHECKING
 
 from bkctl.backup.incremental.lineage import was_replaced_with_older_copy
-from bkctl.codec.tso import physical_ms
+from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process.files.reads import retried
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.clones import cloned_clusters, has_taken_over, is_marked
+from bkctl.repository.catalog.clones import cloned_clusters, has_lapsed, has_taken_over, is_marked
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupSummary, StoreSite
@@ -47,17 +48,19 @@ def sites_of(stores: Stores) -> tuple[StoreSite, ...]:
     return tuple(StoreSite(each.ident.store_id, each.run_on_host(_site)) for each in known)
 
 
-def admit(stores: Stores, storage: Storage, notify: Notify) -> Catalog | None:
+def admit(stores: Stores, end_ts: int, storage: Storage, notify: Notify) -> Catalog | None:
     """Record any clone that has become evident, and raise UsageError if `stores` are one.
 
-    Return the repository's catalog, unless it cannot be read or a new record has outdated it.
+    `end_ts` is the end of their backup. Return the repository's catalog, unless it cannot be read
+    or a new record has outdated it.
     """
     cluster_id, sites, records = stores.ident.cluster_id, sites_of(stores), CheckRecords(storage)
     try:
         catalog = read_catalog(storage, fills_cache=True, trusts_cache=True)
     except (StorageError, UsageError):
         return None  # A full backup needs no listing, and the choice of a base reports the error.
-    backups = [each for each in catalog.backups if each.is_whole and not each.is_clone]
+    whole = [each for each in catalog.backups if each.is_whole]
+    backups = [e for e in whole if not (e.is_clone and _is_marked(catalog.clones, e))]
     found = set[str]()
     if not is_marked(catalog.clones, cluster_id, sites):
         is_shared = any(each.facts.cluster_id != cluster_id for each in backups)
@@ -69,14 +72,30 @@ def admit(stores: Stores, storage: Storage, notify: Notify) -> Catalog | None:
         records.add_clones(found)
     except StorageError as e:
         notify(f"a clone of a cluster also backs up to {storage.url}, which is not recorded: {e}")
-    if is_marked(catalog.clones | found, cluster_id, sites):
-        raise UsageError(
-            f"{storage.url}: cannot back up these stores of cluster {cluster_id} here: the "
-            "repository belongs to another cluster, which has been running beside them, as the "
-            "original of a clone or a restored copy does. Specify another --storage, or remove "
-            "this job from the clone's schedule"
+    markers = catalog.clones | found
+    is_accepted = not found and any(_is_marked(markers, each) for each in backups)
+    if is_marked(markers, cluster_id, sites) and not is_accepted:
+        now = compose(int(time.time() * 1000))
+        if not has_lapsed(
+            (e for e in whole if not _is_marked(markers, e)), min(end_ts or now, now)
+        ):
+            raise UsageError(
+                f"{storage.url}: cannot back up these stores of cluster {cluster_id} here: the "
+                "repository belongs to another cluster, which has been running beside them, as the "
+                "original of a clone or a restored copy does. Specify another --storage, or remove "
+                "this job from the clone's schedule. If these stores have replaced that cluster, "
+                "they are accepted once it has missed two runs"
+            )
+        notify(
+            f"{storage.url}: the cluster that has owned the repository has missed its backups, so "
+            "these stores take over, and 'latest' means them. If they are only a clone, give their "
+            "job another --storage, and delete this backup"
         )
     return None if found else catalog
+
+
+def _is_marked(markers: Collection[str], backup: BackupSummary) -> bool:
+    return is_marked(markers, backup.facts.cluster_id, backup.sites)
 
 
 def _cloned_sites(

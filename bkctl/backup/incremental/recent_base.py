@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bkctl.codec.tso import physical_ms
+from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import CancelledError
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.source.locks import Timeout, pause_for
@@ -41,7 +41,9 @@ def waited_for_base(
         if each.is_whole
         and (each.facts.cluster_id, each.facts.mode, each.facts.filter_rules) == own
     ]
-    newest = max((ts for ts in ends if ts < request.scope.end_ts), default=0)
+    # A clock that is ahead can leave much more time between the two ends.
+    now = min(request.scope.end_ts, end_ts + 2 * IN_FLIGHT)
+    newest = max((ts for ts in ends if ts < now), default=0)
     if newest < end_ts:
         return False
     seconds, context = (physical_ms(newest - end_ts) + 2) / 1000, source.context

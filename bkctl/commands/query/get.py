@@ -229,7 +229,7 @@ def open_reader(
             backup = BackupChoice(replay.storage, replay.name, None, backups.store_id, cipher)
         reader = backup.open(stack.enter_context(open_storage(backup.storage)))
         current_gate().authenticate(spec, reader.chain, reader.catalog)
-        warn_of_skipped(reader.passed_over, reader.warnings)
+        warn_of_skipped(reader.warnings)
         log_cross_check()
         yield reader
 

@@ -59,7 +59,7 @@ def show(
     with backups.open(cipher) as storage:
         details = inspect_backup(storage, name, backups.store_id)
         url = storage.url
-    warn_of_skipped((), details.warnings)
+    warn_of_skipped(details.warnings)
     naming.use(details.tables)
     if details.summary.facts.is_partial:
         load_table_names(backups.spec(cipher), details.summary.name, cipher)

@@ -104,9 +104,8 @@ def copy(
         work_dir=work_dir,
     )
     result = plan_copy(request) if dry_run else _copy(request, progress)
-    warn_of_skipped((), result.warnings)
-    for message in result.doubts:
-        current_gate().doubt("scope", message)
+    warn_of_skipped(result.warnings)
+    current_gate().note_choice(result.warnings)
     corrupt = ((f"{b.name}/{each.file}", each.what) for b in result.backups for each in b.findings)
     record_corrupt_files(request.source, corrupt)
     document = copy_document(request, result)

@@ -169,7 +169,7 @@ def _merge(
 def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
     from bkctl.ui.progress.json_progress import log_report
 
-    warn_of_skipped((), result.chain.warnings)
+    warn_of_skipped(result.chain.warnings)
     record_corrupt_files(request.storage, _corrupt_files(result))
     if result.chain.holes or result.chain.uncovered:
         load_table_names(request.storage, result.chain.backups[-1].name, request.cipher)

@@ -49,8 +49,8 @@ def mark(
             catalog, store_id = read_catalog(storage), backups.store_id
             chosen = [catalog.chains.find(name, store_id=store_id) for name in names]
             for name, backup in zip(names, chosen, strict=True):
-                warn_of_skipped((), catalog.wrong_data_warnings(backup))
-                warn_of_skipped((), catalog.choice_warnings(backup, name, store_id=store_id))
+                warn_of_skipped(catalog.wrong_data_warnings(backup))
+                warn_of_skipped(catalog.choice_warnings(backup, name, store_id=store_id))
             found = {backup.name: backup.marks for backup in chosen}
             for name, marks in found.items():
                 # Validate every change first, so that either all backups change or none.

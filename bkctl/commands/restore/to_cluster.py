@@ -205,7 +205,7 @@ def into_cluster(
     document["settings"] = (
         restore_settings.build_document(settings, ttl_file, dry_run=dry_run) if settings else None
     )
-    warn_of_skipped(result.plan.damaged_newer, result.plan.warnings)
+    warn_of_skipped(result.plan.warnings)
     record_restore_result(document, result.plan, result.findings, failures)
     if as_json:
         print_json(document)

@@ -116,7 +116,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
 def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
     from bkctl.keys import KeySet
 
-    warn_of_skipped(plan.damaged_newer, plan.warnings)
+    warn_of_skipped(plan.warnings)
     warn_of_damage(request, plan)
     warn_of_gaps(request, plan)
     if plan.limited_to is not None:

@@ -117,7 +117,7 @@ def into_tidb(
     document = _document(request, result, dry_run=dry_run)
     document["ttl_file"] = ttl_file and str(ttl_file)
     warnings = [each for each in result.plan.warnings if each not in result.problems]
-    warn_of_skipped(result.plan.damaged_newer, warnings)
+    warn_of_skipped(warnings)
     record_restore_result(document, result.plan, result.findings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")

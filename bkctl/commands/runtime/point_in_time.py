@@ -87,7 +87,7 @@ def replayed(
             log.warning("note", message)
         for doubt in (each for each in replay.warnings if isinstance(each, Doubt)):
             current_gate().doubt("incomplete", doubt)
-        warn_of_skipped(replay.passed_over, replay.warnings)
+        warn_of_skipped(replay.warnings)
         refuse(replay.gaps)
         for gap in replay.gaps:
             current_gate().doubt("gaps", gap.reason)

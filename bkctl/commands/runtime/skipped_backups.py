@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from bkctl.ui.terminal import log
-from bkctl.verdict.notice import Message
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice
 
 
-def warn_of_skipped(corrupt_names: Iterable[str], warnings: Iterable[Message]) -> None:
-    """Warn about the backups that were skipped while selecting a backup by `latest` or --at.
-
-    `corrupt_names` are the names of corrupt backups. `warnings` are messages, logged unchanged,
-    about backups that cover different data than the one found.
-    """
-    from bkctl.repository.catalog.listing import skipped_warning
-
-    for name in corrupt_names:
-        log.tell_once(skipped_warning(name), "damaged_backup", name=name)
-    for warning in warnings:
-        log.tell_once(warning, "scope")
+def warn_of_skipped(warnings: Iterable[Message]) -> None:
+    """Log the warnings about how a backup was selected, unless this command has already done so."""
+    for each in warnings:
+        if isinstance(each, Notice) and each.kind is Kind.SKIPPED_CORRUPT:
+            log.tell_once(each, name=each.values["backup"])
+        else:
+            log.tell_once(each, "scope")

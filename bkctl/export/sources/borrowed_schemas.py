@@ -31,7 +31,7 @@ def schemas_of_backup(
     with open_storage(spec) as storage:
         reader = open_chain(storage, name, cipher=cipher)
         reader.admit(gate, spec, SCHEMA_KEYS)
-        schemas = replace(schemas_at_end(reader), notes=tuple(reader.all_warnings))
+        schemas = replace(schemas_at_end(reader), notes=tuple(map(str, reader.warnings)))
         schemas = _with_damage(schemas, reader.damaged(SCHEMA_KEYS))
         origin = f"{spec} (backup {reader.backups[-1]})"
         return BorrowedSchemas(schemas, origin, reader.newest[1].cluster_id, reader.end_ts)

@@ -87,7 +87,7 @@ class ChainContents(Contents):
         ):
             lacks = f"the export lacks the keys that backup {reader.backups[-1]} does not have"
             gate.doubt("gaps", f"{lacks}; use another backup for them")
-        self.notes = [*reader.all_warnings, *gaps]
+        self.notes = [*reader.warnings, *gaps]
         if self._excluded:
             scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
             self.notes.append(routine(f"backup {reader.backups[-1]} has only {scope.describe()}"))

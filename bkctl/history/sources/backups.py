@@ -171,7 +171,7 @@ class _NetHistory:
             )
         ]
         for chain in (old.chain, new.chain):
-            notes += chain.all_warnings
+            notes += chain.warnings
             notes += _completeness(chain)
         return list(dict.fromkeys(notes))
 

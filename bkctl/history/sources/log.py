@@ -245,7 +245,7 @@ class _LogHistory:
 
     @property
     def notes(self) -> Sequence[Message]:
-        notes = [*self._chain.all_warnings, *self._gaps.warnings]
+        notes = [*self._chain.warnings, *self._gaps.warnings]
         if self._assumes_bounds:
             notes.append(
                 routine(

@@ -344,8 +344,8 @@ class StoreHistory:
             # Stopped stores get no further commits, and their clock may have been ahead.
             note = f"{format_ts(end_ts)} is in the future; the changes end at the last commit"
             notes.append(routine(note))
-        self._limit = source.latest_end
         scope = source.consistent(Scope(end_ts, self.start_ts), may_move=self._wanted_end is None)
+        self._limit = source.latest_end
         if is_live and not self.has_pd and self._now - IN_FLIGHT < scope.end_ts < self._limit:
             notes.append(routine("without --pd, commits that are still in progress are left out"))
         return scope, notes

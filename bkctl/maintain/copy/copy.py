@@ -77,7 +77,6 @@ class CopyResult(Struct, frozen=True):
     backups: tuple[Copied, ...]
     seconds: float
     warnings: tuple[Message, ...] = ()
-    doubts: tuple[str, ...] = ()
 
     @property
     def is_whole(self) -> bool:
@@ -103,7 +102,7 @@ def plan_copy(request: CopyRequest) -> CopyResult:
 
 def _result(plan: CopyPlan, results: list[Copied], started_at: float) -> CopyResult:
     seconds = round(time.monotonic() - started_at, 3)
-    return CopyResult((*results, *_left_out(plan)), seconds, plan.warnings, plan.doubts)
+    return CopyResult((*results, *_left_out(plan)), seconds, plan.warnings)
 
 
 def copy(

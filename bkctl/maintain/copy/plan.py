@@ -12,13 +12,13 @@ from msgspec import Struct
 from bkctl.errors import OutageError, ReadError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
-from bkctl.repository.catalog.latest import MayBeNewer
-from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog, skipped_warning
+from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec
-from bkctl.verdict.notice import Message, Notify
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice, Notify
 
 _CHUNK = 1 << 20
 
@@ -64,7 +64,6 @@ class CopyPlan(Struct, frozen=True):
     - `damaged`: a message, by backup name, for each corrupt copy in the target, which the
       user must remove.
     - `witnesses`: by backup name, the later backup that has found that it may have wrong data.
-    - `doubts`: why the copy may lack findings, or the newest backup.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -74,7 +73,6 @@ class CopyPlan(Struct, frozen=True):
     damaged: Mapping[str, str] = MappingProxyType({})
     warnings: tuple[Message, ...] = ()
     witnesses: Mapping[str, BackupSummary] = MappingProxyType({})
-    doubts: tuple[str, ...] = ()
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
@@ -146,24 +144,14 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         known,
         left_out,
         damaged,
-        tuple(warnings),
+        (*warnings, *_doubts(catalog, chosen)),
         {each.name: later for each in chosen if (later := catalog.chains.corrected_by(each))},
-        tuple(_doubts(catalog, request, chosen, warnings)),
     )
 
 
-def _doubts(
-    catalog: Catalog, request: CopyRequest, chosen: Iterable[BackupSummary], warnings: list[Message]
-) -> Iterator[str]:
+def _doubts(catalog: Catalog, chosen: Iterable[BackupSummary]) -> Iterator[Notice]:
     if suspect := next((each for each in chosen if each.name in catalog.suspects), None):
-        yield (
-            f"backup {suspect.name} may have findings that cannot be read, so its copy lacks them; "
-            "copy it again when they are readable"
-        )
-    if LATEST in request.names:
-        chain = catalog.resolve(LATEST, store_id=request.store_id)
-        yield from map(skipped_warning, catalog.passed_over(chain, store_id=request.store_id))
-        yield from (each for each in warnings if isinstance(each, MayBeNewer))
+        yield Notice(Kind.COPY_LACKS_FINDINGS, {"backup": suspect.name})
 
 
 def is_repository(target: Storage) -> bool:

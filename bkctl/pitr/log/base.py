@@ -13,6 +13,7 @@ from bkctl.repository.catalog.listing import Catalog, read_catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import Storage
+from bkctl.verdict.notice import Message
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -56,9 +57,10 @@ def open_base(
 
     try:
         chain = choose(catalog := read_catalog_for(storage, choose))
-        passed_over = catalog.passed_over(chain, at=ts, store_id=store_id)
-        warnings = *catalog.report_warnings(chain[-1]), *catalog.access_warnings
-        return ChainReader(load_chain(storage, chain), cipher, passed_over, warnings, catalog)
+        skipped = catalog.skipped(chain[-1], ts, store_id=store_id)
+        warnings: tuple[Message, ...] = (*skipped, *catalog.report_warnings(chain[-1]))
+        warnings += catalog.access_warnings
+        return ChainReader(load_chain(storage, chain), cipher, warnings, catalog)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -103,7 +103,6 @@ class ReplayedBackup(Struct, frozen=True):
 
     - `gaps`: the requested keys that it does not cover, apart from gaps of the base backup.
     - `empty_indexes`: the table and index IDs of the indexes that must be rebuilt.
-    - `passed_over`: the names of corrupt backups that may be newer than the base backup.
     - `warnings`: messages for the user, such as about other skipped backups.
     - `cross_check`: how far later backups have checked it.
     """
@@ -112,7 +111,6 @@ class ReplayedBackup(Struct, frozen=True):
     name: str
     gaps: tuple[LogGap, ...] = ()
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
-    passed_over: tuple[str, ...] = ()
     warnings: tuple[Message, ...] = ()
     seconds: float = 0.0
     cross_check: CrossCheck = CrossCheck()
@@ -404,7 +402,6 @@ class _Replayer:
             folder.name,
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),
-            base.passed_over,
             (*warnings, *self._finder.warnings),
             cross_check=self._finder.cross_check,
         )

@@ -216,7 +216,7 @@ def filling(request: FillRequest) -> Iterator[Filled]:
                 raise UsageError(
                     f"{base.newest[0].where}: cannot fill a backup of RawKV data; omit --fill-from"
                 )
-            request.backup.gate.note_choice(base.passed_over, base.warnings)
+            request.backup.gate.note_choice(base.warnings)
             salvage = None
             if request.skip_damaged:
                 salvage = stack.enter_context(salvaging(base, request.work_dir))

@@ -277,6 +277,11 @@ class Report(Struct, frozen=True):
         return "" if self.confirmation is None else self.confirmation.difference
 
     @property
+    def later_writes(self) -> str:
+        """The note that a slow clock has let GC pass the end unnoticed, or ""."""
+        return next((each for each in self.notes if each.startswith(LATER_WRITES)), "")
+
+    @property
     def later_commits(self) -> str:
         """The note that a slow clock has left the stores' last commits out, or ""."""
         return next((each for each in self.notes if each.startswith(LATER_COMMITS)), "")

@@ -3,18 +3,27 @@
 A cluster that replaces another looks like a clone at first. They differ only in that the original
 of a clone goes on taking writes. Once a backup has seen that, it records a marker, because `prune`
 will remove the evidence. A marker is the ID of a cluster, or the site of one of its stores.
+
+The original may have returned for only one backup, or may fail later. So a marker lapses while the
+original misses its runs, and ends once the marked cluster has then taken three backups in a row.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from itertools import permutations
+from itertools import groupby, pairwise, permutations
+from statistics import median_low
 
+from msgspec.structs import replace
+
+from bkctl.codec.tso import compose
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.summary import BackupSummary, StoreSite
 
 _RUNS_OF_A_SUCCESSOR = 3
+_DAY = compose(86_400_000)
+_RECENT_RUNS = 6
 
 
 def is_marked(markers: Collection[str], cluster_id: int | None, sites: Sequence[StoreSite]) -> bool:
@@ -26,6 +35,33 @@ def has_taken_over(backups: Iterable[BackupSummary]) -> bool:
     """Return whether so many backups of a newcomer came in a row that it may be the successor."""
     runs = Counter(map(series_key, backups))
     return max(runs.values(), default=0) >= _RUNS_OF_A_SUCCESSOR
+
+
+def has_lapsed(originals: Iterable[BackupSummary], ts: int) -> bool:
+    """Return whether the job that took `originals` has missed two runs, and two days, by `ts`."""
+    times = sorted(each.as_of for each in originals)[-_RECENT_RUNS:]
+    period = median_low([later - earlier for earlier, later in pairwise(times)] or [_DAY])
+    return not times or 2 * (ts - times[-1]) > 5 * max(period, _DAY)
+
+
+def with_clones_marked(
+    markers: Collection[str], backups: Sequence[BackupSummary]
+) -> Iterable[BackupSummary]:
+    """Return `backups`, with `is_clone` set in those of clusters that do not own the repository."""
+    marked = {e.name for e in backups if is_marked(markers, e.facts.cluster_id, e.sites)}
+    whole = sorted((each for each in backups if each.is_whole), key=lambda each: each.as_of)
+    runs = [list(run) for is_own, run in groupby(whole, lambda e: e.name in marked) if is_own]
+    originals = (each for each in whole if each.name not in marked)
+    if (
+        runs
+        and (newest := whole[-1]).name in marked
+        and (has_taken_over(runs[-1]) or has_lapsed(originals, newest.as_of))
+    ):
+        own = {e.name for e in backups if e.facts.cluster_id == newest.facts.cluster_id} & marked
+        marked = {each.name for each in backups if each.is_complete} - own
+    elif any(map(has_taken_over, runs)):
+        marked = set()
+    return (replace(each, is_clone=each.name in marked) for each in backups)
 
 
 def cloned_clusters(backups: Iterable[BackupSummary]) -> set[tuple[int, int]]:

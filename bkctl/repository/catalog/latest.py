@@ -19,12 +19,6 @@ class AmbiguousChoiceError(UsageError):
     """Raised if `latest` or `--at` can mean several backups of different data."""
 
 
-class MayBeNewer(str):
-    """A warning about an unreadable backup that `latest` or `--at` may have meant."""
-
-    __slots__ = ()
-
-
 def series_key(backup: BackupSummary) -> tuple[object, ...]:
     """Return a grouping key that is equal for backups of the same data, as from one cron job."""
     facts, selected = backup.facts, None

@@ -31,14 +31,13 @@ from bkctl.repository.backupmeta.names import (
     REPOSITORY_LOCK_NAME,
     is_backup_name,
 )
-from bkctl.repository.catalog.adoption import NotAdopted, adopted_by
+from bkctl.repository.catalog.adoption import adopted_by
 from bkctl.repository.catalog.adoption_id import NOT_ADOPTED
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta
-from bkctl.repository.catalog.clones import is_marked
+from bkctl.repository.catalog.clones import has_taken_over, is_marked, with_clones_marked
 from bkctl.repository.catalog.latest import (
-    MayBeNewer,
     cluster_warnings,
     has_tables,
     recovery_point_warnings,
@@ -54,7 +53,8 @@ from bkctl.repository.catalog.summary import (
     summarize_unreadable,
 )
 from bkctl.storage.base import DeniedError, ObjectInfo, Storage, UnavailableError, read_many
-from bkctl.verdict.notice import Message
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
@@ -108,9 +108,7 @@ class Catalog(Struct, frozen=True):
     def key_warnings(self) -> tuple[str, ...]:
         """Warnings about br's backups whose metadata cannot be decrypted."""
         return tuple(
-            f"backup {backup.name} was skipped and may be newer: it is {backup.remark}"
-            for backup in self.backups
-            if backup.state is BackupState.ENCRYPTED
+            str(_unread(each)) for each in self.backups if each.state is BackupState.ENCRYPTED
         )
 
     @property
@@ -121,7 +119,7 @@ class Catalog(Struct, frozen=True):
     def access_warnings_beside(self, told: str) -> tuple[str, ...]:
         """Return one access warning for each cause that the message `told` does not name."""
         found = [
-            f"backup {each.name} cannot be read and was skipped: {each.remark}"
+            str(_unread(each))
             for each in self.backups
             if each.state is BackupState.UNREADABLE
             and each.remark not in told
@@ -208,7 +206,7 @@ class Catalog(Struct, frozen=True):
         and later backups with an earlier recovery point.
         """
         clone = (
-            (f"backup {chosen.name} is of a clone; check that you mean it",)
+            (f"backup {chosen.name} is of a clone or a replaced cluster; check that you mean it",)
             if chosen.is_clone
             else ()
         )
@@ -225,21 +223,16 @@ class Catalog(Struct, frozen=True):
             and (backup.facts.end_ts or 0) <= (at or MAX_TS)
         ]
         is_enough = tables is not None and chosen.facts.tables and has_tables(chosen, tables)
-        newer = tuple(
-            f"backup {each.name} "
-            for each in self.backups
-            if each.state in (BackupState.UNREADABLE, BackupState.ENCRYPTED)
-            and _may_be_newer(each, chosen, at, store_id)
-            and (each.facts.end_ts or not 0 < each.created < chosen.created)
-        )
+        skipped = tuple(self.skipped(chosen, at, store_id=store_id))
         unread = *self.key_warnings, *self.access_warnings
         return (
+            *skipped,
             *own,
             *self._damage_warnings(chosen, candidates),
             *(() if is_enough else scope_warnings(chosen, candidates)),
             *recovery_point_warnings(chosen, candidates),
             *cluster_warnings(chosen, candidates),
-            *(MayBeNewer(each) if each.startswith(newer) else each for each in unread),
+            *(each for each in unread if each not in map(str, skipped)),
         )
 
     def wrong_data_warnings(self, chosen: BackupSummary) -> tuple[str, ...]:
@@ -286,31 +279,39 @@ class Catalog(Struct, frozen=True):
             advice = f". The newest backup without known damage is {intact.name}" if intact else ""
             yield f"an earlier check found that backup {chains.problem(chosen)}{advice}"
 
-    def passed_over(
-        self,
-        chain: Sequence[BackupSummary],
-        name: str | None = None,
-        at: int | None = None,
-        *,
-        store_id: int | None = None,
-    ) -> tuple[str, ...]:
-        """Return the names of corrupt backups that might have been chosen if they were intact.
+    def skipped(
+        self, chosen: BackupSummary, at: int | None = None, *, store_id: int | None = None
+    ) -> Iterator[Notice]:
+        """Yield a notice for each backup that `latest` or `at` may have meant instead of `chosen`.
 
-        These are the corrupt backups that may be newer than the chosen backup, the last one in
-        `chain`. `name`, `at` (a TSO) and `store_id` are what the user asked for. The result is
-        empty if the user named a specific backup.
+        These are corrupt or unreadable backups that may be newer, and those of a recent clone.
         """
-        if name not in (None, LATEST):
-            return ()
-        chosen = chain[-1]
-        return tuple(
-            NotAdopted(backup.name) if backup.is_unadopted else backup.name
-            for backup in self.backups
-            if backup.has_corrupt_metadata
-            and backup not in chain
-            and (backup.is_forged or _may_be_newer(backup, chosen, at, store_id))
-            and not (backup.is_unadopted and _has_less(backup, chosen))
-        )
+        chain = self.chains.ancestry(chosen)
+        for each in (each for each in self.backups if each not in chain):
+            may_be_newer = _may_be_newer(each, chosen, at, store_id)
+            if each.is_unadopted:
+                if may_be_newer and not _has_less(each, chosen):
+                    values = {"backup": each.name, "reason": NOT_ADOPTED}
+                    yield Notice(Kind.SKIPPED_UNADOPTED, values)
+            elif each.has_corrupt_metadata and (each.is_forged or may_be_newer):
+                yield Notice(Kind.SKIPPED_CORRUPT, {"backup": each.name})
+            elif (
+                each.state in (BackupState.UNREADABLE, BackupState.ENCRYPTED)
+                and may_be_newer
+                and (each.facts.end_ts or not 0 < each.created < chosen.created)
+            ):
+                yield _unread(each)
+        earlier = [e for e in self.chains.oldest_first if e.is_whole and e.as_of <= (at or MAX_TS)]
+        if clone := next((each for each in reversed(earlier) if each.is_clone), None):
+            since = (each for each in earlier if each.as_of > clone.as_of)
+            if not (chosen.is_clone or has_taken_over(since)):
+                yield Notice(Kind.SKIPPED_CLONE, {"chosen": chosen.name, "backup": clone.name})
+
+
+def _unread(backup: BackupSummary) -> Notice:
+    is_encrypted = backup.state is BackupState.ENCRYPTED
+    kind = Kind.SKIPPED_ENCRYPTED if is_encrypted else Kind.SKIPPED_UNREADABLE
+    return Notice(kind, {"backup": backup.name, "reason": backup.remark})
 
 
 def _has_less(backup: BackupSummary, chosen: BackupSummary) -> bool:
@@ -333,13 +334,6 @@ def _may_be_newer(
     end_ts = backup.facts.end_ts
     is_later = end_ts is None or (chosen.facts.end_ts or 0) < end_ts <= (at or MAX_TS)
     return is_later and (store_id is None or backup.facts.store_id in (None, store_id))
-
-
-def skipped_warning(name: str) -> str:
-    """Return the warning about a corrupt backup that may be newer than the chosen one."""
-    if isinstance(name, NotAdopted):
-        return f"backup {name} may be newer, but was skipped: {NOT_ADOPTED}"
-    return f"backup {name} is corrupt and was skipped; run bkctl list for details"
 
 
 def read_catalog(
@@ -403,10 +397,7 @@ def read_catalog(
         return replace(Catalog.of(storage.url, backups), checks_error=str(e), suspects=suspects)
     if all(is_marked(clones, e.facts.cluster_id, e.sites) for e in backups if e.is_whole):
         clones = frozenset()  # The original's backups are gone, so the repository is the clone's.
-    marked = (
-        replace(each, is_clone=is_marked(clones, each.facts.cluster_id, each.sites))
-        for each in _with_findings(backups, findings)
-    )
+    marked = with_clones_marked(clones, list(_with_findings(backups, findings)))
     return _with_inherited(replace(Catalog.of(storage.url, marked), clones=clones))
 
 

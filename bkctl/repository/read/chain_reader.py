@@ -41,7 +41,6 @@ from bkctl.repository.catalog.listing import (
     read_catalog,
     read_catalog_for,
     root_name,
-    skipped_warning,
 )
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_backup, load_chain
 from bkctl.repository.read.backup_reader import (
@@ -105,22 +104,21 @@ class Answer(Struct, frozen=True):
 class ChainReader:
     """Reads keys from a backup chain, as they would be after restoring the chain.
 
-    `passed_over` names corrupt backups that may be newer than the chain. `warnings` are about other
-    backups that were skipped when this chain was chosen, from the `catalog` if one was read.
+    `warnings` are about other backups that were skipped when this chain was chosen, from the
+    `catalog` if one was read.
     """
 
     def __init__(
         self,
         chain: LoadedChain,
         cipher: Cipher | None = None,
-        passed_over: tuple[str, ...] = (),
         warnings: tuple[Message, ...] = (),
         catalog: Catalog | None = None,
     ) -> None:
         chain.require_key()
         layers = chain.backups
         self.chain, self._layers, self.cipher = chain, layers, cipher
-        self.passed_over, self.warnings, self.catalog = passed_over, warnings, catalog
+        self.warnings, self.catalog = warnings, catalog
         self.backups = tuple(layer.backup_dir.name for layer in layers)
         self.end_ts = layers[-1].meta.end_version
         self.sha256 = hashlib.sha256(b"".join(layer.stored.sha256 for layer in layers)).hexdigest()
@@ -138,12 +136,12 @@ class ChainReader:
         Raise DamagedBackupError if files are only misplaced, because their keys are not lost.
         """
         self.require_in_place()
-        return ChainReader(chain, self.cipher, self.passed_over, self.warnings, self.catalog)
+        return ChainReader(chain, self.cipher, self.warnings, self.catalog)
 
     def admit(self, gate: ReadGate, spec: StorageSpec, keys: KeySet) -> None:
         """Pass the `keys` of this chain, which is stored in `spec`, through a run's `gate`."""
         gate.admit(spec, self.chain, keys, self.catalog)
-        gate.note_choice(self.passed_over, self.warnings)
+        gate.note_choice(self.warnings)
         gate.note_missing_writes(self.chain, keys)
 
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
@@ -164,11 +162,6 @@ class ChainReader:
             layers = self._usable_layers()[number + 1 :]
             for batch in merge_chain(layers, keys.start_key, keys.end_key):
                 yield from ((each.key, each.value) for each in batch.versions())
-
-    @property
-    def all_warnings(self) -> list[Message]:
-        """All warnings about backups that were skipped when this backup chain was chosen."""
-        return [*map(skipped_warning, self.passed_over), *self.warnings]
 
     @property
     def newest(self) -> tuple[BackupDir, BackupMeta]:
@@ -406,7 +399,7 @@ def open_chain(
         lone = _load_standalone(storage, name) if is_clear else None
         if lone is not None:
             loaded = LoadedChain(storage, [lone])
-            return ChainReader(loaded, cipher, (), loaded.check_plaintext(cipher))
+            return ChainReader(loaded, cipher, loaded.check_plaintext(cipher))
         # A choice by time depends on all backups, but a choice by name only on its chain.
         is_named = at is None and name not in (None, "", LATEST)
         choose = partial(Catalog.resolve, name=name, at=at, store_id=store_id, tables=tables)
@@ -414,11 +407,10 @@ def open_chain(
         if catalog is None or not matches_metadata(storage, choose(catalog)):
             catalog = read_catalog_for(storage, choose)
         chain = choose(catalog)
-        passed_over = catalog.passed_over(chain, name, at, store_id=store_id)
         warnings = catalog.choice_warnings(chain[-1], name, at, store_id=store_id, tables=tables)
         loaded = load_chain(storage, chain)
         warnings += loaded.check_plaintext(cipher)
-        return ChainReader(loaded, cipher, passed_over, warnings, catalog)
+        return ChainReader(loaded, cipher, warnings, catalog)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from e
 

@@ -12,20 +12,19 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.keys import ALL_KEYS, KeySet
-from bkctl.repository.backup_dir.report import LATER_COMMITS, LATER_WRITES
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
 from bkctl.repository.catalog.adoption import adopted_by, describe_unauthenticated
 from bkctl.repository.catalog.adoption_id import NOT_ADOPTED, adoption_id
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.file_stats import parse_origin
-from bkctl.repository.catalog.latest import MayBeNewer, series_key
-from bkctl.repository.catalog.listing import Catalog, read_catalog, skipped_warning
+from bkctl.repository.catalog.latest import series_key
+from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.restore_checks import missing_data
 from bkctl.storage.base import DeniedError, NotFoundError
 from bkctl.storage.url import open_storage, split_url
-from bkctl.verdict.decision import Verdict
+from bkctl.verdict.decision import Verdict, is_doubt
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Message, Notice
 
@@ -101,13 +100,9 @@ class ReadGate:
                 self.verdict.admit([Notice(Kind.NO_QUORUM, {"backup": name})])
             self.verdict.minority |= regions
 
-    def note_choice(self, passed_over: Iterable[str], warnings: Iterable[Message]) -> None:
-        """Record a doubt for each skipped backup that may be newer than the chosen one."""
-        for name in passed_over:
-            self.doubt("damaged_backup", skipped_warning(name))
-        for warning in warnings:
-            if isinstance(warning, MayBeNewer):
-                self.doubt("scope", str(warning))
+    def note_choice(self, warnings: Iterable[Message]) -> None:
+        """Admit the notices among the `warnings` about how a backup was chosen."""
+        self.verdict.admit(each for each in warnings if isinstance(each, Notice) and is_doubt(each))
 
     def note_missing_writes(self, chain: LoadedChain, keys: KeySet) -> None:
         """Record a doubt if a chain, read as the cluster's state, may lack writes to `keys`."""
@@ -115,11 +110,10 @@ class ReadGate:
         while chain.is_temporary:
             chain = chain.without_newest()
         newest, report = chain.backups[-1], chain.backups[-1].report
-        for note in () if report is None else report.notes:
-            if note.startswith(LATER_WRITES) or (
-                note.startswith(LATER_COMMITS) and not is_continued
-            ):
-                self.doubt("scope", f"backup {newest.name} was taken with this warning: {note}")
+        if report is not None:
+            notes = report.later_writes, "" if is_continued else report.later_commits
+            values = ({"backup": newest.name, "note": each} for each in notes if each)
+            self.verdict.admit(Notice(Kind.SLOW_CLOCK, each) for each in values)
         if report is not None and report.complete_through:
             return  # The summary and the coverage would cost requests.
         summary, coverage = chain.summary(newest), chain.coverage
@@ -128,16 +122,12 @@ class ReadGate:
         listed = KeySet.of(each.keys for own in reports for each in own.uncertain)
         unsure = (keys & coverage.complete_keys) - coverage.through.keys - listed
         if unsure and (missing := missing_data(summary)) and not any(minority_regions(chain, keys)):
-            self.doubt("incomplete", f"{missing}; use another backup if you have one")
+            self.verdict.admit([Notice(Kind.MISSING_WRITES, {"missing": missing}, unsure)])
 
     def doubt(self, event: str, message: str) -> None:
         """TEMPORARY: each caller gets a kind of its own."""
-        kind = {
-            "scope": Kind.UNTYPED_SCOPE,
-            "gaps": Kind.UNTYPED_GAPS,
-            "damaged_backup": Kind.UNTYPED_SKIPPED,
-        }
-        self.verdict.admit([Notice(kind.get(event, Kind.UNTYPED_DOUBT), {"text": message})])
+        kind = Kind.UNTYPED_GAPS if event == "gaps" else Kind.UNTYPED_DOUBT
+        self.verdict.admit([Notice(kind, {"text": message})])
 
     def origin_fields(self) -> dict[str, object]:
         """Return the non-empty JSON fields `unauthenticated` and `renamed`."""

@@ -189,7 +189,7 @@ def put_back(
         storage = stack.enter_context(open_storage(what.backup.storage))
         chain = what.backup.open(storage)
         _check_backup(chain, request)
-        for warning in chain.all_warnings:
+        for warning in chain.warnings:
             warn(warning)
         pd = stack.enter_context(PdClient(request.pd, request.tls))
         check_stores(pd, warn)

@@ -158,3 +158,46 @@ def test_restore_from_a_disk_snapshot_is_no_clone(site: Site) -> None:
     site.night("prod", 20)
     assert site.night("restored")[0] == 0
     assert (site.night("restored"), site.owner()) == ((0, ""), "restored")
+
+
+def returned_once(site: Site, has_same_id: bool) -> None:
+    """Let a successor take two backups, and then the original one more."""
+    assert site.night("prod") == (0, "")
+    if has_same_id:
+        site.copy("new")
+    else:
+        site.create("new", CLUSTER_ID + 1)
+    assert [site.night(name)[0] for name in ("new", "new", "prod")] == [0] * 3
+    assert [site.night("new")[0] for _ in range(2)] == [2, 2]
+
+
+@pytest.mark.parametrize("has_same_id", [False, True])
+def test_marker_lapses_when_the_original_misses_its_runs(site: Site, has_same_id: bool) -> None:
+    returned_once(site, has_same_id)
+    latest = bkctl("scan", *site.at)
+    assert (latest.code, "such as a clone or a successor" in latest.stderr) == (8, True)
+    code, message = site.night("new")
+    assert (code, "these stores take over" in message) == (0, True)
+    for _ in range(2):
+        assert (site.night("new"), site.owner(), site.status()) == ((0, ""), "new", (0, "ok"))
+    assert bkctl("scan", *site.at).code == 0
+    assert bkctl("prune", *site.at, "--keep-last", 1).code == 0
+    assert (site.night("new"), site.owner()) == ((0, ""), "new")
+
+
+@pytest.mark.parametrize("has_same_id", [False, True])
+@pytest.mark.parametrize(("nights", "code"), [(1, 2), (3, 0)])
+def test_original_is_never_refused(site: Site, has_same_id: bool, nights: int, code: int) -> None:
+    returned_once(site, has_same_id)
+    assert [site.night(name)[0] for name in ["new"] * nights + ["prod"]] == [0] * (nights + 1)
+    assert site.night("new")[0] == code
+
+
+def test_weekly_original_keeps_its_repository(site: Site) -> None:
+    site.create("copy", CLUSTER_ID + 1)
+    site.time += 6 * 86400
+    assert [site.night(name)[0] for name in ("prod", "copy")] == [0, 0]
+    site.time += 5 * 86400
+    assert site.night("prod")[0] == 0
+    site.time += 5 * 86400
+    assert (site.night("copy")[0], site.owner()) == (2, "prod")

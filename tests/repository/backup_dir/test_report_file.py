@@ -63,7 +63,8 @@ def test_only_the_chosen_backup_is_read_in_full(storage):
     assert old.facts == replace(full[1].facts, layout="", least_br="", api_version=None)
     storage.write("new/backupmeta", storage.read("new/backupmeta") + b"\xff")
     catalog = read_catalog_for(storage, Catalog.resolve)
-    assert (catalog.resolve(), catalog.passed_over([full[1]])) == ([full[1]], ("new",))
+    assert catalog.resolve() == [full[1]]
+    assert [each.values["backup"] for each in catalog.skipped(full[1])] == ["new"]
 
 
 def test_a_flipped_bit_is_reported_or_changes_nothing(storage):

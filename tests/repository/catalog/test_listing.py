@@ -269,4 +269,5 @@ def test_a_flipped_bit_does_not_make_an_older_backup_the_newest(storage: LocalSt
     storage.write("new/backupmeta", encode_meta(replace(meta, end_version=1)))
     catalog = read_catalog(storage)
     chain = catalog.resolve()
-    assert ([each.name for each in chain], catalog.passed_over(chain)) == (["old"], ("new",))
+    assert [each.name for each in chain] == ["old"]
+    assert [each.values["backup"] for each in catalog.skipped(chain[-1])] == ["new"]
