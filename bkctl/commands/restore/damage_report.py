@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
-from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
+from bkctl.user_data import private, unmarked
 
 if TYPE_CHECKING:
     from bkctl.repository.read.lost_keys import Loss
@@ -110,7 +112,7 @@ def repair_document(report: RepairReport) -> dict[str, object]:
     return {
         "damaged_tables": [
             {
-                "name": _name(each),
+                "name": each.name,
                 "notes": list(each.notes),
                 "removed_index_entries": each.removed_entries,
                 "sql": list(each.sql),
@@ -125,13 +127,11 @@ def repair_document(report: RepairReport) -> dict[str, object]:
 def print_tables(page: Page, report: RepairReport) -> None:
     """Print what is wrong with each damaged table."""
     for each in report.tables:
-        page.line(f"  damaged {_name(each)}: {_describe(each)}")
+        page.line(f"  damaged {each.name}: {_describe(each)}")
 
 
 def print_statements(page: Page, report: RepairReport) -> None:
     """Print all statements that the user must run to repair the damaged tables."""
-    from bkctl.tidb.schema.repair_statements import printable_statements
-
     if left := [each for each in report.tables if each.sql]:
         page.line("")
         page.line(
@@ -139,17 +139,19 @@ def print_statements(page: Page, report: RepairReport) -> None:
             "application connects, run in one session, stopping at any error:"
         )
     for each in left:
-        page.line(f"  -- {_name(each)}")
+        page.line(f"  -- {each.name}")
         for query in each.duplicates_sql:
             page.line(f"  -- On 'Duplicate entry', list the conflicting rows: {query};")
-        for statement in each.sql:
-            # With --redact, hexadecimal text would reveal the names.
-            for part in [statement] if redaction.is_on() else printable_statements(statement):
-                page.line(f"  {part};")
+        print_sql(page, each.sql)
 
 
-def _name(table: RepairedTable) -> str:
-    return redaction.names([table.name])[0]
+def print_sql(page: Page, statements: Iterable[str]) -> None:
+    """Print statements in a form that can be pasted, whatever characters their names have."""
+    from bkctl.tidb.schema.repair_statements import printable_statements
+
+    for statement in statements:
+        for part in printable_statements(unmarked(statement)):
+            page.line(f"  {private(part)};")
 
 
 def _describe(table: RepairedTable) -> str:

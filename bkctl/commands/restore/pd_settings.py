@@ -12,6 +12,7 @@ from bkctl.process.folders import state_directory
 from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
 from bkctl.ui.terminal import log, quiet
 from bkctl.ui.terminal.output import Page
+from bkctl.user_data import private, unmarked
 
 _MAX_NAMES = 10
 _MAX_TTL_STATEMENTS = 50
@@ -37,7 +38,10 @@ def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
     """
     for each in report.select(SettingStatus.FAILED):
         remedy = "" if dry_run else " Before you start TiDB, repeat the command with --resume."
-        yield f"cannot restore the {_LABELS[each.kind]} {each.name} to PD: {each.reason}.{remedy}"
+        yield (
+            f"cannot restore the {_LABELS[each.kind]} {private(each.name)} to PD: "
+            f"{each.reason}.{remedy}"
+        )
 
 
 def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
@@ -66,10 +70,12 @@ def save_ttl_statements(report: SettingsReport, run_id: str) -> Path | None:
     told = f"TTL is off for {_list_names(disabled)}. {_ENABLE_TTL}"
     try:
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
-        path.write_text("".join(f"{line}\n" for line in lines), "utf-8", "surrogateescape")
+        path.write_text(
+            "".join(f"{unmarked(line)}\n" for line in lines), "utf-8", "surrogateescape"
+        )
     except OSError as e:
         sql = " ".join(statement for each in disabled for statement in each.sql)
-        log.warning("settings", f"cannot write {path}: {e.strerror}. {told} {sql}")
+        log.warning("settings", f"cannot write {path}: {e.strerror}. {told} {private(sql)}")
         return None
     if quiet.shows_warnings():
         log.warning("settings", f"{told} {path}")
@@ -84,10 +90,10 @@ def build_document(
         "items": [
             {
                 "kind": each.kind.value,
-                "name": each.name,
+                "name": private(each.name),
                 "status": each.status.value,
                 "reason": each.reason,
-                "sql": list(each.sql),
+                "sql": list(map(private, each.sql)),
             }
             for each in report.settings
         ],
@@ -144,11 +150,11 @@ def _print_sql(page: Page, heading: str, settings: Sequence[Setting]) -> None:
 def _sql_lines(settings: Sequence[Setting]) -> Iterator[str]:
     for each in settings:
         if each.reason:
-            yield f"-- {' '.join(each.name.splitlines())}: {each.reason}"
-        yield from each.sql
+            yield f"-- {private(' '.join(each.name.splitlines()))}: {each.reason}"
+        yield from map(private, each.sql)
 
 
 def _list_names(settings: Sequence[Setting]) -> str:
-    names = ", ".join(each.name for each in settings[:_MAX_NAMES])
+    names = ", ".join(private(each.name) for each in settings[:_MAX_NAMES])
     more = len(settings) - _MAX_NAMES
     return f"{names} and {more:,} more (see --json)" if more > 0 else names

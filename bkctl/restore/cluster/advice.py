@@ -15,6 +15,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan, RestoreRequest
 from bkctl.security import Tls
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Notify
 
 _SILENT = ("Disconnected", "Down")
@@ -31,7 +32,11 @@ class Commands(Struct, frozen=True):
     def of(self, *options: str) -> str:
         """Return the command that restores this backup into this cluster with `options`."""
         selection = _selection(self.request.what, self.plan)
-        return f"{self.request.command} {shlex.join([*selection, *options])}"
+        words = (
+            shlex.quote(each) if each == unmarked(each) else private(shlex.quote(unmarked(each)))
+            for each in (*selection, *options)
+        )
+        return " ".join((self.request.command, *words))
 
     def in_steps(self) -> str:
         """Return the commands that restore the schemas, the system tables and the selection."""
@@ -43,7 +48,7 @@ class Commands(Struct, frozen=True):
         else:
             # The range comes first, so that it may have system tables and is still checked.
             bounds = ("--start-key", keys.start_key), ("--end-key", keys.end_key)
-            tables += (e for name, key in bounds if key for e in (name, key.hex().upper()))
+            tables += (e for name, key in bounds if key for e in (name, private(key.hex().upper())))
             has_schemas = request.what.tables is None and keys.start_key < b"n"
             steps.append([*tables, *["--into-nonempty"] * (request.into_nonempty or has_schemas)])
             steps.append([*SYSTEM_TABLES, "--into-nonempty"])
@@ -64,7 +69,7 @@ class Commands(Struct, frozen=True):
 
 
 def _filters(rules: Iterable[str]) -> list[str]:
-    return [word for rule in rules for word in ("--filter", rule)]
+    return [word for rule in rules for word in ("--filter", private(rule))]
 
 
 def selection_of(what: RestoreRequest, plan: RestorePlan) -> str:

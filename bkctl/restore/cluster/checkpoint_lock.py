@@ -23,7 +23,6 @@ from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.ownership import resolve_links
 from bkctl.process.files.reads import retried
-from bkctl.repository.locking.lease import ADVICE
 from bkctl.repository.locking.lock import (
     Lockable,
     LockLostError,
@@ -95,7 +94,7 @@ def checkpoint_lock(
             lock = stack.enter_context(repository_lock(storage, "restore", notify=warn, of=own))
         except RepositoryLockedError as e:
             raise UsageError(
-                f"{str(e).removesuffix(ADVICE)}. Wait for it to finish. If its machine has failed, "
+                f"{e}. If its machine has failed, "
                 f"repeat the command {Timing().dead_after:.0f} s after the last heartbeat"
             ) from None
         yield lock

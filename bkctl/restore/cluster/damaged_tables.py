@@ -22,6 +22,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import Index, Table
 from bkctl.tidb.tablecodec import TablePart, hash_range
+from bkctl.user_data import private
 
 DATABASE_LIST = KeyRange(*hash_range(b"DBs"))
 """The meta keys that list TiDB's databases."""
@@ -131,13 +132,13 @@ def describe_lost_definitions(
         keys = KeyRange(*hash_range(b"DB:%d" % each.id, b"Table:", b"Table;"))
         if missing.meets(keys):
             yield (
-                f"table definitions of database {quoted(each.name)} are lost, so tables may be "
-                "missing; --fill-from takes the definitions from an older backup"
+                f"table definitions of database {private(quoted(each.name))} are lost, so tables "
+                "may be missing; --fill-from takes the definitions from an older backup"
             )
         elif doubted.meets(keys):
             yield (
-                f"table definitions of database {quoted(each.name)} may be outdated, so recently "
-                "created or truncated tables may be missing or empty"
+                f"table definitions of database {private(quoted(each.name))} may be outdated, so "
+                "recently created or truncated tables may be missing or empty"
             )
 
 

@@ -13,6 +13,7 @@ from bkctl.errors import UsageError
 from bkctl.restore.cluster.bootstrap import earliest_release
 from bkctl.tidb.schema.meta_reader import Document, Records, SchemaReader, objects_in
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
+from bkctl.user_data import private
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Overrule
 
@@ -61,7 +62,7 @@ def _features(records: Records) -> Iterator[tuple[Version, str]]:
     for table in SchemaReader(records).all_tables(keep_unreadable=True):
         for index in () if table.problem else objects_in(table.document, "index_info"):
             if feature := _feature(index):
-                yield feature[0], f"the {feature[1]} of {table.full_name}"
+                yield feature[0], f"the {feature[1]} of {private(table.full_name)}"
 
 
 def _feature(index: Document) -> tuple[Version, str] | None:

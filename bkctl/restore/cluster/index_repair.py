@@ -37,16 +37,16 @@ from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, Index, Table, read_model
 from bkctl.tidb.tablecodec import META, META_END, string_key, table_prefix
+from bkctl.user_data import private
 
 _META = KeyRange(META, META_END)
 _TABLES = table_prefix(0), table_prefix((1 << 63) - 1)
 _KEYSPACES = KeyRange(b"x", b"y")
 _STARTUP_KEYS = (b"BootstrapKey", b"DDLTableVersion", b"NextGlobalID", b"SchemaVersionKey")
 _STARTUP_TABLES = ("mysql.tidb", "mysql.global_variables", "mysql.user")
-_MAY_NOT_START = "TiDB may not start or accept logins"
 _IF_NO_START = (
-    f"{_MAY_NOT_START}. In that case, restore into a new cluster with "
-    "--fill-from, or start TiDB in a new cluster and restore the tables with --tidb"
+    "In that case, restore into a new cluster with --fill-from, or start TiDB in a new cluster and "
+    "restore the tables with --tidb"
 )
 
 
@@ -101,6 +101,8 @@ class IndexRepair:
         self._tables: list[RepairedTable] = []
         self._removals: dict[int, _Removal] = {}
         self._problems: list[str] = []
+        self.startup_problems: list[str] = []
+        """The problems that can keep TiDB from starting, without a remedy."""
         try:
             self._examine()
         except CorruptionError as e:
@@ -110,12 +112,6 @@ class IndexRepair:
     def report(self) -> RepairReport:
         """The damaged tables, and the repairs made so far."""
         return RepairReport(tuple(self._tables), tuple(dict.fromkeys(self._problems)))
-
-    @property
-    def startup_problems(self) -> list[str]:
-        """The problems that can keep TiDB from starting, without a remedy."""
-        found = (each for each in self.report.problems if each.endswith(_IF_NO_START))
-        return [each.removesuffix(_IF_NO_START) + _MAY_NOT_START for each in found]
 
     def remove_dangling_entries(self, loader: Loader, folder: Path) -> None:
         """Delete the index entries that point to lost rows; this can be repeated.
@@ -141,7 +137,9 @@ class IndexRepair:
                 try:
                     rows = row_keys(removal.table, index, batch.keys, batch.values)
                 except CorruptionError as e:
-                    raise DamagedBackupError(f"table {removal.table.name.text}: {e}") from e
+                    raise DamagedBackupError(
+                        f"table {private(removal.table.name.text)}: {e}"
+                    ) from e
                 if len(found := batch.take(_are_among(rows, removal.lost))):
                     counts.append(len(found))
                     yield replace(found, is_deleted=np.ones(len(found), np.bool_))
@@ -157,7 +155,7 @@ class IndexRepair:
         if lost_definitions and (schemas.databases or not self._has_only_other_data()):
             self._problems += lost_definitions
         if any(string_key(key) in restored.missing for key in _STARTUP_KEYS) and schemas.databases:
-            self._problems.append(f"meta keys that TiDB reads at startup are lost. {_IF_NO_START}")
+            self._note_startup_problem("meta keys that TiDB reads at startup are lost")
         elif schemas.databases and (restored.missing | restored.doubted).meets(_META):
             self._problems.append(
                 "TiDB's meta keys are damaged; check the tables, placement policies and resource "
@@ -177,12 +175,19 @@ class IndexRepair:
         )
         for info in tables:
             if info.problem:
-                self._problems.append(f"table {info.full_name}: not examined: {info.problem}")
+                self._problems.append(
+                    f"table {private(info.full_name)}: not examined: {info.problem}"
+                )
             elif plan.requested & keys_of_ids(info.physical_ids) and finder.affects(
                 info.database.id, info.physical_ids
             ):
                 table = read_model(info.document, info.full_name)
                 self._add(info, table, finder.examine(info.database.id, table))
+
+    def _note_startup_problem(self, cause: str) -> None:
+        problem = f"{cause}. TiDB may not start or accept logins"
+        self.startup_problems.append(problem)
+        self._problems.append(f"{problem}. {_IF_NO_START}")
 
     def _has_only_other_data(self) -> bool:
         """Return whether the backup has data, but none of TiDB's tables."""
@@ -214,8 +219,8 @@ class IndexRepair:
         # TiDB continues the DDL job, and does not look again at the rows that it has indexed.
         changing = [i for i in table.index_info or () if i.state != PUBLIC and damage.ranges]
         notes += (
-            f"index {quoted(each.name.text)} was being added or dropped; if it appears, drop it "
-            "and add it again"
+            f"index {private(quoted(each.name.text))} was being added or dropped; if it appears, "
+            "drop it and add it again"
             for each in changing
         )
         if damage.has_doubted_counters and table.sequence is None:
@@ -223,11 +228,11 @@ class IndexRepair:
             statements += sql.raise_counter_statements(table, name)
             if table.auto_id_cache == 1 and not table.is_clustered:
                 self._problems.append(
-                    f"table {info.full_name}: no statement raises its row ID counter; copy its "
-                    "rows into a new table before you insert any"
+                    f"table {private(info.full_name)}: no statement raises its row ID counter; "
+                    "copy its rows into a new table before you insert any"
                 )
         if info.full_name in _STARTUP_TABLES and damage.ranges.missing:
-            self._problems.append(f"table {info.full_name}: it is damaged. {_IF_NO_START}")
+            self._note_startup_problem(f"table {info.full_name}: it is damaged")
         if not notes:
             return
         if removed := tuple(each for each in removed if each not in replaced):
@@ -236,11 +241,11 @@ class IndexRepair:
         is_repeating = table.sequence is not None and damage.has_doubted_counters
         self._tables.append(
             RepairedTable(
-                info.full_name,
+                private(info.full_name),
                 tuple(notes),
                 None,
-                tuple(statements),
-                tuple(queries),
+                tuple(map(private, statements)),
+                tuple(map(private, queries)),
                 has_dangling_entries=bool(removed),
                 needs_check=bool(changing) or is_repeating,
             )

@@ -47,6 +47,7 @@ from bkctl.tidb.settings.placement_policies import (
     derive_rules,
 )
 from bkctl.tidb.settings.resource_groups import ResourceGroup
+from bkctl.user_data import private
 from bkctl.verdict.decision import Verdict
 
 _RULE_GROUPS_PER_REQUEST = 64
@@ -157,7 +158,7 @@ class SettingsRestore:
         problems = [*found.problems]
         settings = [self._restore_group(group, dry_run) for group in found.resource_groups]
         problems += [
-            f"the resource group {each.name} is not restored: {each.reason}"
+            f"the resource group {private(each.name)} is not restored: {each.reason}"
             for each in settings
             if each.status is SettingStatus.SKIPPED
         ]
@@ -166,8 +167,8 @@ class SettingsRestore:
                 settings.append(self._restore_policy(found.policies[policy_id], uses, dry_run))
             else:
                 problems += [
-                    f"the placement policy of {use.name} (ID {policy_id}) was not found, so its "
-                    "rules are not restored to PD"
+                    f"the placement policy of {private(use.name)} (ID {policy_id}) was not found, "
+                    "so its rules are not restored to PD"
                     for use in uses
                 ]
         for kind, reason, listed in (
@@ -206,7 +207,10 @@ class SettingsRestore:
         sql, reason = each.sql + each.creation, ""
         if each.count > self._tiflash_stores:
             later = " ".join(each.creation)
-            sql, reason = each.sql, f"when the cluster has enough TiFlash stores, run: {later}"
+            sql, reason = (
+                each.sql,
+                f"when the cluster has enough TiFlash stores, run: {private(later)}",
+            )
         return Setting(SettingKind.TIFLASH_REPLICA, each.name, SettingStatus.MANUAL, reason, sql)
 
     @cached_property
@@ -244,7 +248,7 @@ class SettingsRestore:
                     ]
                 )
         except UnsupportedPolicyError as e:
-            return by_sql(SettingStatus.MANUAL, str(e))
+            return by_sql(SettingStatus.MANUAL, private(e))
         except UsageError as e:
             return by_sql(SettingStatus.FAILED, str(e))
         status = SettingStatus.PLANNED if dry_run else SettingStatus.RESTORED
@@ -264,7 +268,7 @@ class SettingsRestore:
             if not any(map(rule.matches, labels)):
                 constraints = ", ".join(map(str, rule.constraints))
                 return (
-                    f"no store matches the constraints [{constraints}]; first label the stores "
-                    "with pd-ctl store label, or change the constraints in the statement"
+                    f"no store matches the constraints [{private(constraints)}]; first label the "
+                    "stores with pd-ctl store label, or change the constraints in the statement"
                 )
         return ""

@@ -7,6 +7,7 @@ at the backup's timestamp. The DDL owner runs both kinds.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
@@ -19,6 +20,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
 from bkctl.tidb.values.table_decoder import shown_rows
+from bkctl.user_data import private
 
 _DDL_JOBS, _IMPORT_JOBS = "tidb_ddl_job", "tidb_import_jobs"
 _MAX_STATEMENT = 200
@@ -31,33 +33,36 @@ _DELETING_TYPES = frozenset({2, 4, 6, 11, 20, 23, 65})
 Row = dict[str, bytes | None]
 
 
-class HarmfulJob(str):
-    """The warning about a job that will delete restored data, or has loaded a table in part."""
+class _Job(NamedTuple):
+    """A job that `is_harmful` will delete restored data, or has loaded a table in part."""
 
-    __slots__ = ()
+    warning: str
+    is_harmful: bool = False
 
 
-def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> list[str]:
-    """Return a warning for each unfinished job in the `restored` keys of a backup chain."""
+def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> tuple[list[str], bool]:
+    """Return a warning for each unfinished job in `restored` keys, and whether one does harm."""
     wanted = TableFilter.parse([f"mysql.{_DDL_JOBS}", f"mysql.{_IMPORT_JOBS}"])
-    found: list[str] = []
+    found: list[_Job] = []
     try:
         for table in chain.tables(wanted):
             describe = _describe_ddl if table.name.lower() == _DDL_JOBS else _describe_import
             found += filter(None, map(describe, _rows(chain, table, restored)))
         with_mode = Needed(table=lambda database, table, stored: MODE_FIELD in stored)
         found += (
-            f"{table.unfinished}; TiDB refuses statements on it until that load has ended"
+            _Job(f"{table.unfinished}; TiDB refuses statements on it until that load has ended")
             for table in SchemaReader(chain.pairs).all_tables(with_mode, keep_unreadable=True)
             if table.unfinished
         )
     except (CorruptionError, UnsupportedTableError) as e:
-        found.append(f"cannot tell whether TiDB will continue any DDL or IMPORT INTO job: {e}")
-    found.sort(key=lambda each: not isinstance(each, HarmfulJob))
-    if len(found) > _MOST_SHOWN:
-        more = f"and {len(found) - _MOST_SHOWN:,} more jobs; {_WITHOUT_OWNER} to list them"
-        return [*found[:_MOST_SHOWN], more]
-    return found
+        found.append(
+            _Job(f"cannot tell whether TiDB will continue any DDL or IMPORT INTO job: {e}")
+        )
+    found.sort(key=lambda each: not each.is_harmful)
+    warnings = [each.warning for each in found[:_MOST_SHOWN]]
+    if more := len(found) - len(warnings):
+        warnings.append(f"and {more:,} more jobs; {_WITHOUT_OWNER} to list them")
+    return warnings, any(each.is_harmful for each in found)
 
 
 def _rows(chain: ChainReader, table: TableInfo, restored: KeySet) -> Iterator[Row]:
@@ -67,32 +72,34 @@ def _rows(chain: ChainReader, table: TableInfo, restored: KeySet) -> Iterator[Ro
             yield from shown_rows(model, *map(ByteStrings.of, ([key[RECORD_SIZE:]], [value])))
 
 
-def _describe_ddl(row: Row) -> str:
+def _describe_ddl(row: Row) -> _Job | None:
     job_id = _text(row, "job_id")
     for job in decode_jobs(row.get("job_meta") or b"null", f"mysql.{_DDL_JOBS}"):
-        statement = " ".join(job.query.split())[:_MAX_STATEMENT] or f"of type {job.type}"
+        statement = private(" ".join(job.query.split())[:_MAX_STATEMENT]) or f"of type {job.type}"
         if job.has_succeeded:
-            return (
+            return _Job(
                 f"DDL job {job_id} had already taken effect at the backup's time: {statement}. "
                 f"For the state before it, restore with --log URL --at {job.start_ts}; without a "
                 "log backup, that selects an earlier backup and loses all commits since then"
             )
-        return (HarmfulJob if job.types & _DELETING_TYPES else str)(
+        return _Job(
             f"TiDB will continue DDL job {job_id} when it starts: {statement}. To prevent that, "
             f"{_WITHOUT_OWNER}, and run ADMIN CANCEL DDL JOBS {job_id}; or, if you have a log "
-            f"backup, restore with --log URL --at {job.start_ts} {_ADVICE}"
+            f"backup, restore with --log URL --at {job.start_ts} {_ADVICE}",
+            bool(job.types & _DELETING_TYPES),
         )
-    return ""
+    return None
 
 
-def _describe_import(row: Row) -> str:
+def _describe_import(row: Row) -> _Job | None:
     if row.get("status") not in (b"pending", b"running"):
-        return ""
+        return None
     job_id, table = _text(row, "id"), f"{_text(row, 'table_schema')}.{_text(row, 'table_name')}"
-    return (HarmfulJob if row["status"] == b"running" else str)(
-        f"TiDB will continue IMPORT INTO job {job_id} when it starts, and load {table} from the "
-        f"job's files. To prevent that, {_WITHOUT_OWNER}, and run CANCEL IMPORT JOB {job_id} "
-        f"{_ADVICE}"
+    return _Job(
+        f"TiDB will continue IMPORT INTO job {job_id} when it starts, and load {private(table)} "
+        f"from the job's files. To prevent that, {_WITHOUT_OWNER}, and run CANCEL IMPORT JOB "
+        f"{job_id} {_ADVICE}",
+        row["status"] == b"running",
     )
 
 

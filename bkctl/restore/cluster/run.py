@@ -73,7 +73,7 @@ from bkctl.restore.cluster.preflight import (
     shares_keyspace,
     warn_of_unknown_release,
 )
-from bkctl.restore.cluster.queued_jobs import HarmfulJob, describe_queued_jobs
+from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
 from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
@@ -241,6 +241,7 @@ class _ClusterRestore:
         self._taken_up = sum(each.number in self._ingested for each in plan.files)
         self._bypassed: list[str] = []
         self._queued_jobs: list[str] = []
+        self._has_harmful_job = False
         self._commands = Commands(request, plan)
         self._incomplete: list[str] = []
         self._is_unreachable = False
@@ -316,7 +317,9 @@ class _ClusterRestore:
             tell = warn if self._request.into_nonempty else lambda text: warn(routine(text))
             warn_of_other_application(self._chain, self._plan.requested, tell)
         if self._table_ids.has_ids and self._table_ids.counted_at:
-            self._queued_jobs = describe_queued_jobs(self._chain, KeySet.of(self._windows))
+            self._queued_jobs, self._has_harmful_job = describe_queued_jobs(
+                self._chain, KeySet.of(self._windows)
+            )
         self._incomplete = [*self._missing.describe(self._commands)]
         if self._table_ids.has_counter and not self._missing.is_unusable:
             self._incomplete += describe_empty_tables(self._plan, self._chain)
@@ -544,7 +547,7 @@ class _ClusterRestore:
             has_unusable_data=self._is_unreachable
             or self._has_unfinished_tables
             or bool(self._ttl.problems)
-            or any(isinstance(each, HarmfulJob) for each in self._queued_jobs),
+            or self._has_harmful_job,
         )
 
     def _prepare_regions(self) -> AbstractContextManager[None]:

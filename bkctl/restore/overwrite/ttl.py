@@ -20,6 +20,7 @@ from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.decode_column import texts
 from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.table_decoder import TableRows
+from bkctl.user_data import private
 
 _HOUR, _DAY = 3600, 86400
 # The least length of TiDB's time units from SECOND to YEAR, by their numbers in a definition.
@@ -47,7 +48,7 @@ class ExpiryWatch:
             if any(self._may_have_expired(table, changes, each) for each in spans if each.stop):
                 del self._tables[table.id]
                 name = quoted(table.database.name, table.name)
-                self.statements.append(f"ALTER TABLE {name} TTL_ENABLE='OFF';")
+                self.statements.append(private(f"ALTER TABLE {name} TTL_ENABLE='OFF';"))
 
     def _may_have_expired(self, table: TableInfo, changes: PairBatch, span: slice) -> bool:
         is_put = ~changes.is_deleted[span]

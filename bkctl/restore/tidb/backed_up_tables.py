@@ -40,6 +40,7 @@ from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, part_of, table_prefix
+from bkctl.user_data import private
 from bkctl.verdict.notice import Message
 
 # A store compacts earlier transactions, and drops their logs, while later ones are written.
@@ -180,7 +181,7 @@ class BackedUpTables:
                 damage = self._damage[each.new_name] = finder.examine(database_id, each.table)
                 notes = self.notes[each.new_name]
                 notes += describe_table_damage(each.table, damage)
-                if names := [repr(index.name.text) for index in self.unreliable(each)]:
+                if names := [private(repr(index.name.text)) for index in self.unreliable(each)]:
                     notes.append(f"TiDB builds these indexes from the rows: {', '.join(names)}")
                 if each.table.sequence is not None and damage.has_doubted_counters:
                     self.problems.append(f"table {each.display_name}: its counter is damaged")

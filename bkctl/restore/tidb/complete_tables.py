@@ -25,6 +25,7 @@ from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.partial_indexes import NO_INDEX
 from bkctl.tidb.schema.table_info import Index, Name, Table
+from bkctl.user_data import private
 
 _DUPLICATE_ENTRY, _UNKNOWN_INDEX, _NEEDS_FAST_CHECK = 1062, 1176, 8273
 _OTHER_VALUES = (8134, 8223)  # An index entry differs from its row.
@@ -96,7 +97,7 @@ class TableCompleter:
                 return problem
             with self._checkpoint.changing():
                 record.stage = Stage.CHECKED
-                record.notes = tuple(map(str, self._tables.notes[each.new_name]))
+                record.keep_notes(self._tables.notes[each.new_name])
             if not each.table.temp_table_type:
                 self._raise_counters(each, found, children, doubted=has_doubted_counters)
         except StatementRejectedError as e:
@@ -188,12 +189,11 @@ class TableCompleter:
             drop = f"ALTER TABLE {final} DROP INDEX {quoted(own.text)}"
             statements = [repair.add_index(table, final, index), drop]
         note = (
-            f"index {index.name.text!a} is not unique, because rows conflict; list them with: "
-            f"{repair.duplicates_query(table, final, index)}; remove the outdated ones, and run: "
-            f"{'; '.join(statements)}"
+            f"index {private(ascii(index.name.text))} is not unique, because rows conflict; list "
+            f"them with: {private(repair.duplicates_query(table, final, index))}; remove the "
+            f"outdated ones, and run: {private('; '.join(statements))}"
         )
-        if note not in self._tables.notes[each.new_name]:
-            self._tables.notes[each.new_name].append(note)
+        self._tables.notes[each.new_name].append(note)
 
     def _problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
         """Check that a table has `rows` rows; run ADMIN CHECK TABLE too, unless it `is_checked`.
@@ -240,9 +240,9 @@ class TableCompleter:
                 raise
             self._check_indexes(each, zoned)
             self._tables.notes[each.new_name].append(
-                f"its indexes {', '.join(e.name.text for e in zoned)} do not match the rows "
-                f"in the server's time zone, {self._sql.server_zone}, and are assumed to be from "
-                "sessions in another one; run ADMIN CHECK TABLE in the application's time zone"
+                f"its indexes {private(', '.join(e.name.text for e in zoned))} do not match the "
+                f"rows in the server's time zone, {self._sql.server_zone}, and are assumed to be "
+                "from sessions in another one; run ADMIN CHECK TABLE in the application's time zone"
             )
 
     def _check_table(self, each: ChosenTable) -> None:
@@ -255,9 +255,11 @@ class TableCompleter:
         for index in repair.stored_indexes(each.table):
             statement = f"ADMIN CHECK INDEX {self._name(each)} {quoted(index.name.text)}"
             if index not in omitted and not self._check(statement):
-                note = f"TiDB cannot compare the partial index {index.name.text!a} with the rows"
-                if note not in self._tables.notes[each.new_name]:
-                    self._tables.notes[each.new_name].append(note)
+                note = (
+                    f"TiDB cannot compare the partial index {private(ascii(index.name.text))} with "
+                    "the rows"
+                )
+                self._tables.notes[each.new_name].append(note)
 
     def _check(self, statement: str) -> bool:
         """Run an ADMIN CHECK statement; return False if a partial index makes it impossible.
@@ -295,14 +297,17 @@ class TableCompleter:
         wanted = self.counters[each.new_name] = above_children(self._sql, name, own, children)
         if wanted != own:
             tables = ", ".join(sorted({".".join(one.child) for one in children}))
-            note = f"its ID counter was raised above the IDs that rows of {tables} still have"
+            note = (
+                f"its ID counter was raised above the IDs that rows of {private(tables)} still have"
+            )
             self._tables.notes[each.new_name].append(note)
         if each.had_full_counter:
             self._tables.notes[each.new_name] += describe_full_counter(
                 wanted, quoted(*each.new_name)
             ) or [
-                f"its next AUTO_INCREMENT value is {wanted.auto_inc_id}, after the highest ID in "
-                "use, because the block of IDs that TiDB had reserved ends beyond the table's limit"
+                f"its next AUTO_INCREMENT value is {private(wanted.auto_inc_id)}, after the "
+                "highest ID in use, because the block of IDs that TiDB had reserved ends beyond "
+                "the table's limit"
             ]
         raise_counters(self._sql, name, wanted, found)
 

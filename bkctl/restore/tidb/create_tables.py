@@ -17,15 +17,16 @@ from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.tidb.load import LAYOUT
-from bkctl.restore.tidb.select_tables import SYSTEM_DATABASES, ChosenTable, databases_of
+from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
-from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.rename_rules import TableName, renaming
 from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
 from bkctl.tidb.schema.meta_reader import Document, Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
 from bkctl.tidb.schema.table_info import Table, read_model
+from bkctl.user_data import private
 from bkctl.verdict.notice import Message, Notify, routine
 
 _MAX_NAME = 64
@@ -111,15 +112,21 @@ class NewTables:
     def check_absent(self) -> None:
         """Raise UsageError if a table to be restored already exists in the cluster."""
         existing = self.existing(each.new_name for each in self.remaining)
-        for each in self.unpublished:
-            is_own = self.has(each) and self.temporary_name(each) == each.new_name
-            if folded(each.new_name) in existing and not is_own:
-                old, new = ".".join(each.old_name), f"{each.display_name}_old"
-                raise UsageError(
-                    f"{each.display_name} is in the cluster already, and the restore does not "
-                    f"overwrite tables. Restore it under another name with --rename {old}={new}, "
-                    "or drop it first"
-                )
+        taken = [
+            each
+            for each in self.unpublished
+            if folded(each.new_name) in existing
+            and not (self.has(each) and self.temporary_name(each) == each.new_name)
+        ]
+        if not taken:
+            return
+        refusal = UsageError(
+            f"{taken[0].display_name} is in the cluster already, and the restore does not "
+            "overwrite tables. Restore it under another name with --rename, or drop it first"
+        )
+        if any(each.is_copy for each in taken):  # The user has chosen these names.
+            raise refusal
+        raise refusal.advising(renaming((each.old_name for each in taken), "old", existing))
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
         """Return the tables that exist in the cluster in any database that occurs in `names`.
@@ -224,7 +231,7 @@ class NewTables:
             try:
                 self._sql.rows(create_database(databases[name], quoted(name)))
             except StatementRejectedError as e:
-                yield f"database {name}, which has no tables, cannot be created: {e}"
+                yield f"database {private(name)}, which has no tables, cannot be created: {e}"
 
     def _create_sequence(self, each: ChosenTable) -> None:
         name = quoted(*each.new_name)
@@ -332,7 +339,7 @@ def folded(name: TableName) -> TableName:
 def has_other_tables(pd: PdClient, ids: Collection[int]) -> bool:
     """Return whether the cluster has a user's table besides those with these IDs."""
     schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)
-    needed = Needed(lambda each: each.name.lower() not in SYSTEM_DATABASES)
+    needed = Needed(lambda each: not each.is_system)
     return any(each.id not in ids for each in schemas.all_tables(needed, keep_unreadable=True))
 
 

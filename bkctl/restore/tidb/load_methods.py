@@ -17,6 +17,7 @@ from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.user_data import private
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.notice import Notify, routine
 
@@ -105,8 +106,8 @@ class LoadMethods(Struct, frozen=True):
         )
         names = ", ".join(quoted(*self.tables.temporary_name(each)) for each in begun)
         again = (
-            f"An earlier run has begun that. To load the rows again, run DROP TABLE {names}, and "
-            "repeat this command with --resume"
+            "An earlier run has begun that. To load the rows again, run DROP TABLE "
+            f"{private(names)}, and repeat this command with --resume"
         )
         for tables, advice in ((new, damaged), (begun, again), (loaded, "")):
             # A refusal cannot undo a finished ingestion.

@@ -10,6 +10,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import SpaceEstimate
 from bkctl.restore.plan import RestorePlan
 from bkctl.tidb.rewrite.rename_rules import Renames
+from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Message
 from bkctl.verify.files.file import Finding
 
@@ -72,7 +73,7 @@ class Orphans(Struct, frozen=True):
     @property
     def warning(self) -> str:
         """The message for the user, which is empty if every row has its parent."""
-        key = f"foreign key {self.foreign_key!a}"
+        key = f"foreign key {private(ascii(unmarked(self.foreign_key)))}"
         what = f"rows of {self.child} without a row in {self.parent} ({key})"
         if self.rows is None:
             return f"the {what} were not counted ({self.obstacle}); run: {self.query}"

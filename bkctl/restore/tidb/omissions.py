@@ -16,6 +16,7 @@ from bkctl.tidb.settings.cluster_settings import read_resource_groups
 from bkctl.tidb.settings.table_attributes import read_attributes
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.user_data import private
 from bkctl.verdict.notice import Message, routine
 
 _MOST_NAMES = 10
@@ -60,14 +61,14 @@ def _settings(
     count = _count_bindings(chain)
     yield "SQL bindings", [f"({count:,} in mysql.bind_info)"] * bool(count)
     groups = (each.name.text for each in read_resource_groups(schemas.records, problems))
-    yield "resource groups", (each for each in groups if each != "default")
+    yield "resource groups", (private(each) for each in groups if each != "default")
     tables = chain.newest[1].tables
     policies = schemas.policies() if schemas.databases or not tables else tables.policies
-    yield "placement policies", filter(None, map(read_name, policies))
+    yield "placement policies", map(private, filter(None, map(read_name, policies)))
     attributes = read_attributes(schemas.records, problems.append).keys()
     yield "attributes of", (e.display_name for e in chosen if attributes & {*e.source_ids})
     yield "CACHE of", (each.display_name for each in chosen if each.is_cached)
-    yield "unreadable settings", [f"({each})" for each in problems[:1]]
+    yield "unreadable settings", [f"({private(each)})" for each in problems[:1]]
 
 
 def _count_bindings(chain: ChainReader) -> int:

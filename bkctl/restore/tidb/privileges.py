@@ -12,6 +12,7 @@ from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
 from bkctl.restore.tidb.references import plan_own_keys
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
+from bkctl.user_data import private
 from bkctl.verdict.notice import Notify, routine
 
 _FOR_TABLES = ("CREATE", "ALTER", "DROP", "SELECT", "INSERT")
@@ -36,7 +37,8 @@ def check_grants(sql: SqlClient, tables: NewTables, warn: Notify) -> None:
             missing.setdefault(name[0], set()).add(privilege)
     if missing:
         lacks = (
-            f"{', '.join(sorted(own))} ON {quoted(db)}.*" for db, own in sorted(missing.items())
+            f"{', '.join(sorted(own))} ON {private(quoted(db))}.*"
+            for db, own in sorted(missing.items())
         )
         raise UsageError(
             f"cannot restore: the SQL user lacks the privileges {' and '.join(lacks)}. Grant them, "

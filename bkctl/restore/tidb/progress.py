@@ -26,6 +26,8 @@ from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Column, Name, Table
+from bkctl.user_data import unmarked
+from bkctl.verdict.notice import Message
 
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8
@@ -77,6 +79,10 @@ class TableProgress(Struct, omit_defaults=True):
     is_exact: bool = True
     is_logged: bool = False
     is_in_place: bool = False
+
+    def keep_notes(self, notes: Iterable[Message]) -> None:
+        """Record a table's notes for a later run, without the marks of user data."""
+        self.notes = tuple(dict.fromkeys(unmarked(str(each)) for each in notes))
 
     def use_slicing(self, digest: str) -> None:
         """Forget the ingested key ranges if the `digest` of the table's split keys has changed."""

@@ -10,17 +10,12 @@ from bkctl.restore.tidb.references import plan_own_keys
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
+from bkctl.user_data import private
 
 # A missing privilege ends the restore, so that it can be granted before --resume.
 _DENIED = (1044, 1142, 1227, 8121)
 # TiDB stores the definitions of a statement's tables in one entry, of at most 6 MiB by default.
 _MOST_RENAMED, _MOST_RENAMED_BYTES = 200, 1 << 20
-
-
-class _LostKey(str):
-    """The note on a foreign key that no longer protects its table."""
-
-    __slots__ = ()
 
 
 def publish(
@@ -40,9 +35,9 @@ def publish(
     names = {*tables.published, *(each.new_name for each in checked)}
     finished = [each for each in tables.remaining if each.new_name in names or not each.has_rows]
     lost = []
-    for each, note in _add_foreign_keys(sql, tables, finished):
+    for each, note, is_lost in _add_foreign_keys(sql, tables, finished):
         tables.notes[each.new_name].append(note)
-        if isinstance(note, _LostKey):
+        if is_lost:
             lost.append(f"table {each.display_name}: {note}")
     _create_views(sql, tables)
     tables.drop_unused_databases()
@@ -60,7 +55,8 @@ def describe_lost_checks(each: ChosenTable, created: Table) -> Iterator[str]:
     if statements and not created.constraints:
         yield (
             f"table {each.display_name}: TiDB has discarded its CHECK constraints. In TiDB 7.2 or "
-            f"later, run: SET GLOBAL tidb_enable_check_constraint = ON; {'; '.join(statements)}"
+            "later, run: SET GLOBAL tidb_enable_check_constraint = ON; "
+            f"{private('; '.join(statements))}"
         )
 
 
@@ -86,10 +82,11 @@ def enforces_foreign_keys(sql: SqlClient) -> bool:
 
 def _add_foreign_keys(
     sql: SqlClient, tables: NewTables, children: Sequence[ChosenTable]
-) -> Iterator[tuple[ChosenTable, str]]:
+) -> Iterator[tuple[ChosenTable, str, bool]]:
     """Add the foreign keys of the restored tables.
 
-    Yield a note for each foreign key that is omitted, is not enforced, or adds an index.
+    Yield a note for each foreign key that is omitted, is not enforced, or adds an index, and
+    whether its table has lost a protection.
     """
     if not any(each.foreign_keys for each in children):
         return
@@ -102,9 +99,13 @@ def _add_foreign_keys(
         each, key, what = own.table, own.reference.key, own.reference.describe()
         statement = add_foreign_key(key, quoted(*each.new_name), quoted(*own.reference.parent))
         if folded(own.reference.parent) not in existing:
-            yield each, f"{what} is left out: the referenced table does not exist"
+            yield each, f"{what} is left out: the referenced table does not exist", False
         elif own.left_out:
-            yield each, f"{what} is left out: {own.left_out}; to enforce it, run: {statement}"
+            yield (
+                each,
+                f"{what} is left out: {own.left_out}; to enforce it, run: {private(statement)}",
+                False,
+            )
         else:
             try:
                 if not _has_key(tables.published.get(each.new_name), key):
@@ -112,14 +113,14 @@ def _add_foreign_keys(
             except StatementRejectedError as e:
                 if e.code in _DENIED:
                     raise
-                note = f"{what} is left out: {e}; when that is fixed, run: {statement}"
-                yield each, _LostKey(note) if key.is_enforced else note
+                note = f"{what} is left out: {e}; when that is fixed, run: {private(statement)}"
+                yield each, note, key.is_enforced
                 continue
             if key.is_enforced and not will_enforce:
                 why = "tidb_enable_foreign_key is not ON; turn it on, drop the key, and run"
-                yield each, _LostKey(f"{what} is not enforced: {why}: {statement}")
+                yield each, f"{what} is not enforced: {why}: {private(statement)}", True
             if not _has_index_for(each.table, key):
-                yield each, f"{what} now has an index, which the original table did not have"
+                yield each, f"{what} now has an index, which the original table did not have", False
 
 
 def _create_views(sql: SqlClient, tables: NewTables) -> None:

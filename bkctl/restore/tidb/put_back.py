@@ -42,6 +42,7 @@ from bkctl.tidb.schema.table_info import (
     Table,
 )
 from bkctl.tidb.values.decode_column import BIT, ENUM, JSON, MOMENTS, SET, TIMESTAMP, VECTOR
+from bkctl.user_data import private
 
 _BATCH_ROWS = 10_000
 _ROW_ID = "_tidb_rowid"
@@ -93,7 +94,7 @@ class PutBack:
         if self._live.ttl is not None and self._live.ttl.enable:
             self.notes.append(
                 "the statements turn the live table's TTL off, which would delete the expired rows "
-                f"again; to turn it on, run: {set_ttl(self._target, is_on=True)}"
+                f"again; to turn it on, run: {private(set_ttl(self._target, is_on=True))}"
             )
             yield set_ttl(self._target, is_on=False)
         if added := ", ".join(self._missing_partitions()):
@@ -119,7 +120,8 @@ class PutBack:
         old_ids = {each.id for each in self._old.written} & by_id.keys()
         by_name = {each.name.folded: each for each in self._rules.written if each.id not in old_ids}
         for old in self._old.written:
-            new, name = by_id.get(old.id) or by_name.get(old.name.folded), f"{old.name.text!a}"
+            new = by_id.get(old.id) or by_name.get(old.name.folded)
+            name = private(ascii(old.name.text))
             if new is None:
                 self.notes.append(
                     f"the live table has no column {name}; if it was renamed, add it to the INSERT "
@@ -319,8 +321,9 @@ class PutBack:
                     yield partition_definition(old.type, each)
                 elif at is not None:
                     self.notes.append(
-                        f"the rows of partition {each.name.text!a} go to "
-                        f"{live.partitions[at].name.text!a}, which has their values now"
+                        f"the rows of partition {private(ascii(each.name.text))} go to "
+                        f"{private(ascii(live.partitions[at].name.text))}, which has their values "
+                        "now"
                     )
 
 

@@ -25,13 +25,14 @@ from bkctl.restore.tidb.model import Orphans
 from bkctl.restore.tidb.next_ids import largest_id
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
-from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.schema.partial_indexes import ignoring, without_partial_indexes
 from bkctl.tidb.schema.repair_statements import orphans_query
 from bkctl.tidb.schema.table_info import Column, ForeignKey, Name, Table, read_foreign_keys
+from bkctl.user_data import private
 
 _UNKNOWN_COLUMN = 1054
 _PARTIAL_INDEXES = (
@@ -49,7 +50,7 @@ class Reference(Struct, frozen=True):
 
     def describe(self) -> str:
         """Name the foreign key and its parent, for a note about the child."""
-        return f"foreign key {self.key.name.text!a} to {'.'.join(self.parent)}"
+        return f"foreign key {private(ascii(self.key.name.text))} to {shown_name(self.parent)}"
 
     def columns_for(self, parent_column: Column) -> Iterator[str]:
         """Yield the child's quoted columns that hold values of a column of the parent."""
@@ -178,10 +179,10 @@ def count_orphans(
     )
     query = orphans_query(reference.key, *names, hints)
     found = Orphans(
-        ".".join(child),
-        reference.key.name.text,
-        ".".join(parent),
-        orphans_query(reference.key, child, parent, hints),
+        shown_name(child),
+        private(reference.key.name.text),
+        shown_name(parent),
+        private(orphans_query(reference.key, child, parent, hints)),
     )
     try:
         counted = sql.rows_until(deadline, query)

@@ -36,11 +36,12 @@ from bkctl.restore.tidb.progress import (
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
-from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.ddl import create_statement, quoted
 from bkctl.tidb.schema.sequences import is_unused_copy
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.user_data import private
 from bkctl.verdict.notice import Message
 
 
@@ -104,15 +105,14 @@ def _plan_rebuild_of_wrong_indexes(loaded: UnloadedTable) -> None:
     record = loaded.record
     if wrong := record.indexes_with_wrong_partitions():
         loaded.notes.extend(
-            f"TiDB rebuilds its global index {each.name.text!a}, whose entries in the backup have "
-            "wrong partition IDs, as after br restore; rebuild it in the source cluster too"
+            f"TiDB rebuilds its global index {private(ascii(each.name.text))}, whose entries in "
+            "the backup have wrong partition IDs, as after br restore; rebuild it in the source "
+            "cluster too"
             for each in loaded.chosen.table.indexes
             if each.id in wrong
         )
-        record.rebuilt, record.notes = (
-            tuple(sorted({*record.rebuilt, *wrong})),
-            tuple(map(str, loaded.notes)),
-        )
+        record.rebuilt = tuple(sorted({*record.rebuilt, *wrong}))
+        record.keep_notes(loaded.notes)
 
 
 def adopt_objects(
@@ -194,7 +194,7 @@ class ResumeInspector:
                 f"cannot resume table {each.display_name}: the interrupted restore read other "
                 "files for it. Specify the same base backup, --log, --skip-damaged and --fill-from "
                 "as before. To load the table again instead, run DROP TABLE "
-                f"{quoted(*self._tables.temporary_name(each))} and repeat this command"
+                f"{private(quoted(*self._tables.temporary_name(each)))} and repeat this command"
             )
         if not self._is_unchanged(each, record, found):
             return "was altered"
@@ -233,7 +233,7 @@ class ResumeInspector:
         change = next(finder.find(keys.ranges), None)
         if change is not None and change.keys is None:
             raise ClusterError(
-                f"cannot find out whether {'.'.join(self._tables.temporary_name(each))} was "
+                f"cannot find out whether {shown_name(self._tables.temporary_name(each))} was "
                 f"written to since it was loaded: {finder.problem or 'a transaction locks it'}"
             )
         return change is not None

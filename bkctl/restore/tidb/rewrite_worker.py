@@ -15,6 +15,7 @@ from bkctl.restore.tidb.entry_targets import TargetHasher, TargetSums
 from bkctl.restore.tidb.verify import Expectation, Shape
 from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.id_mapping import MovedPart
+from bkctl.user_data import private
 
 # Rows are rewritten in groups that need about this much memory, whatever their column count.
 _WORKING_BYTES = 8 << 20
@@ -69,7 +70,7 @@ def move_slice(
 
     `write` must consume all batches. Return the range's row count and size.
     """
-    heartbeat.note(f"table {job.name}")
+    heartbeat.note(f"table {private(job.name)}")
     part, pairs, size, targets = job.part, 0, 0, TargetSums()
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
 

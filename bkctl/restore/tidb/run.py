@@ -76,12 +76,13 @@ from bkctl.restore.tidb.ttl import enable_ttl, set_ttl
 from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild
-from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.restore_marks import LoadedTables
 from bkctl.tidb.schema.table_info import PUBLIC, Table
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Message, Notify, routine
 
 OPTIONAL_STEP_SECONDS = 60.0
@@ -269,7 +270,9 @@ class _TableRestore:
         if self._tables.left_out and not self._tables.remaining:
             reasons = self._tables.left_out.items()
             raise UsageError(
-                "; ".join(f"cannot restore table {'.'.join(name)}: {why}" for name, why in reasons)
+                "; ".join(
+                    f"cannot restore table {shown_name(name)}: {why}" for name, why in reasons
+                )
             )
 
     def _take_over(self, *, is_preview: bool) -> None:
@@ -327,23 +330,23 @@ class _TableRestore:
                 raise UsageError(
                     f"cannot continue with {each.display_name}, which an earlier run has loaded in "
                     f"part: it {reason or 'differs from the selected backup'}. Save the rows that "
-                    f"you need, run DROP TABLE {quoted(*name)}, and repeat this command"
+                    f"you need, run DROP TABLE {private(quoted(*name))}, and repeat this command"
                 )
             if reason and tables.has(each) and not resumes:
                 raise UsageError(
-                    f"an earlier run of this restore did not finish, and {'.'.join(name)} {reason} "
-                    f"since, so it must be dropped and loaded again; {self._advice()}"
+                    f"an earlier run of this restore did not finish, and {shown_name(name)} "
+                    f"{reason} since, so it must be dropped and loaded again; {self._advice()}"
                 )
             if reason is not None:
                 self._stale.append(each)
                 tables.in_place.discard(each.new_name)
                 self._records[each.new_name] = TableProgress()
             if reason:
-                again = f"{'.'.join(name)} {reason}, so {each.display_name} is loaded again"
+                again = f"{shown_name(name)} {reason}, so {each.display_name} is loaded again"
                 self._warn(routine(again))
         self._progress.tables = list(self._records.values())
         for name, record in self._records.items():
-            tables.notes[name] += record.notes
+            tables.notes[name] += map(private, record.notes)
             self._taken_up += record.size
 
     def estimate(self) -> None:
@@ -440,7 +443,9 @@ class _TableRestore:
             if info.problem or info.document.get("state") != PUBLIC or is_excluded(info, excluded):
                 continue
             if name not in self._records:
-                raise DamagedBackupError(f"cannot verify: the restore lacks table {info.full_name}")
+                raise DamagedBackupError(
+                    f"cannot verify: the restore lacks table {private(info.full_name)}"
+                )
             if name in loaded:
                 verifier.add(name, info, created[name], self._records[name].rebuilt)
         return verifier
@@ -451,7 +456,7 @@ class _TableRestore:
         if self._checkpoint.is_kept:
             advice = [f"to continue, {how_to_resume(self._request.into.what, self._plan)}"]
         if removal := "; ".join(self._tables.removal):
-            advice.append(f"To give it up, remove its incomplete objects with: {removal}")
+            advice.append(f"To give it up, remove its incomplete objects with: {private(removal)}")
         elif self._tables.has_complete:
             advice.append(
                 "The tables are complete, but some may still have a temporary name "
@@ -493,7 +498,7 @@ class _TableRestore:
                         self._source.loaded_parts(each, table),
                         tables.notes[each.new_name],
                     )
-                    notes += (e for e in describe_reordering(each.table, table) if e not in notes)
+                    notes += describe_reordering(each.table, table)
                     self._unloaded.append(UnloadedTable(each, table, parts, record, notes))
         except UsageError:
             if not self._continues:
@@ -520,7 +525,7 @@ class _TableRestore:
             record.last_index_id = max((index.id for index in created.indexes), default=0)
             record.source = self._digests[each.new_name]
             record.definition = definition_digest(created, self._progress.digest)
-            record.notes = tuple(map(str, notes))
+            record.keep_notes(notes)
 
     def _read_created(self) -> dict[TableName, Table]:
         """Return the definitions of the unfinished tables and sequences, by their final names."""
@@ -529,7 +534,7 @@ class _TableRestore:
         found = read_tables(self._pd, names)
         for name in names.keys() - found.keys():
             raise UsageError(
-                f"{self._request.sql} created {'.'.join(name)}, but the cluster at "
+                f"{self._request.sql} created {shown_name(name)}, but the cluster at "
                 f"{self._request.into.pd} has no such table. Make sure that --tidb and --pd "
                 "refer to the same cluster"
             )
@@ -569,13 +574,12 @@ class _TableRestore:
             next_id = table.auto_rand_id if table.auto_random_bits else table.auto_inc_id
             notes = self._tables.notes[each.new_name]
             note = routine(
-                f"its ID counter continues at {max(next_id, 1)}; raise it if tables without a "
-                "foreign key, or other systems, still have later IDs"
+                f"its ID counter continues at {private(max(next_id, 1))}; raise it if tables "
+                "without a foreign key, or other systems, still have later IDs"
             )
-            # An interrupted run may have added the same notes.
-            notes[:] = *dict.fromkeys(one for one in notes if str(one) != str(note)), note
+            notes.append(note)
             with self._checkpoint.changing():
-                self._records[each.new_name].notes = tuple(map(str, notes))
+                self._records[each.new_name].keep_notes(notes)
 
     def _set_statistics(self, completed: dict[TableName, Table]) -> None:
         """Give the tables statistics. `completed` has the new IDs of rebuilt indexes."""
@@ -591,7 +595,7 @@ class _TableRestore:
         deadline = time.monotonic() + OPTIONAL_STEP_SECONDS
         for each in references:
             if self._problems.keys().isdisjoint((each.child, each.parent)):
-                with sql_phase(f"TiDB is counting the orphan rows of {'.'.join(each.child)}"):
+                with sql_phase(f"TiDB is counting the orphan rows of {shown_name(each.child)}"):
                     self._orphans.append(count_orphans(self._sql, each, self._tables, deadline))
 
     def _check_renames(self) -> None:
@@ -659,7 +663,7 @@ class _TableRestore:
             done = (e for e in self._tables.remaining if e.new_name not in self._problems)
             self._ttl_errors = enable_ttl(self._sql, done)
             self._changed += (
-                f"table {'.'.join(name)}: cannot turn its TTL on: {error}"
+                f"table {shown_name(name)}: cannot turn its TTL on: {error}"
                 for name, error in self._ttl_errors.items()
             )
         self._changed += self._tables.create_empty_databases(self._source.empty_databases)
@@ -675,19 +679,24 @@ class _TableRestore:
             size = self._sizes.get(name)
             is_off = self._request.into.disable_ttl or name in self._ttl_errors
             needs_ttl = each.had_ttl and is_off and not (problem or left_out)
+            # An interrupted run may have stored the same notes.
+            notes = {
+                unmarked(str(note)): note
+                for note in (*self._source.notes[name], *self._tables.notes[name])
+            }
             tables.append(
                 RestoredTable(
-                    ".".join(each.old_name),
+                    shown_name(each.old_name),
                     each.display_name,
                     kind,
                     size.rows if size else None,
                     size.size if size else None,
-                    () if left_out else (*self._source.notes[name], *self._tables.notes[name]),
+                    () if left_out else tuple(notes.values()),
                     problem,
-                    ".".join(self._tables.temporary_name(each)) if problem else "",
+                    shown_name(self._tables.temporary_name(each)) if problem else "",
                     left_out,
                     () if left_out else self._methods.written_for(each),
-                    set_ttl(quoted(*name), is_on=True) if needs_ttl else "",
+                    private(set_ttl(quoted(*name), is_on=True)) if needs_ttl else "",
                 )
             )
             if not self._records[name].is_exact:
@@ -705,7 +714,7 @@ class _TableRestore:
             orphans=tuple(self._orphans),
             space=self._estimate,
             pairs_read=self._pairs_read,
-            statements=tuple(self._statements),
+            statements=tuple(map(private, self._statements)),
             notes=tuple(self._notes),
             run_id=self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),

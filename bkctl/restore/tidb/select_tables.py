@@ -11,7 +11,7 @@ from bkctl.errors import NoSuchTableError, UsageError
 from bkctl.keys import KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
-from bkctl.tidb.rewrite.rename_rules import Renames, TableName, with_new_names
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName, shown_name, with_new_names
 from bkctl.tidb.rewrite.write_rules import describe_full_counter
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import (
@@ -29,6 +29,7 @@ from bkctl.tidb.values.supported_features import (
     describe_omissions,
     read_supported_model,
 )
+from bkctl.user_data import private
 
 SYSTEM_DATABASES = ("mysql", "sys", "workload_schema")
 ALL_BUT_SYSTEM = ("*.*", *(f"!{name}.*" for name in SYSTEM_DATABASES))
@@ -72,7 +73,7 @@ class ChosenTable(Struct, frozen=True):
     @property
     def display_name(self) -> str:
         """The table's new name as `database.table`, for messages."""
-        return ".".join(self.new_name)
+        return shown_name(self.new_name)
 
     @property
     def is_copy(self) -> bool:
@@ -169,7 +170,7 @@ def _with_only_partitions(each: ChosenTable, info: TableInfo, wanted: TableFilte
             f"table {name}: --partition restores only some of its rows, so the copy needs another "
             f"name; add --rename {name}={name}_restored"
         )
-    note = f"it has only the rows of these partitions: {', '.join(wanted.partitions)}"
+    note = f"it has only the rows of these partitions: {private(', '.join(wanted.partitions))}"
     return replace(each, partition_ids=info.selected_ids(wanted), notes=(*each.notes, note))
 
 
@@ -218,12 +219,12 @@ def _without_policy(definition: PartitionDefinition) -> PartitionDefinition:
 def _describe_stripped_features(table: Table) -> Iterator[str]:
     policies = {table.policy, *(each.policy for each in table.partitions)} - {None}
     for name in sorted(each.name.text for each in policies if each):
-        yield f"placement policy {name!a} is not set on the restored table"
+        yield f"placement policy {private(ascii(name))} is not set on the restored table"
     if table.tiflash_replica:
         yield "the table's TiFlash replicas are not restored"
     for index in table.indexes:
         if index.is_columnar:
-            yield f"index {index.name.text!a} is left out because it requires TiFlash"
+            yield f"index {private(ascii(index.name.text))} is left out because it requires TiFlash"
 
 
 def databases_of(chosen: Iterable[ChosenTable]) -> dict[str, Document]:

@@ -21,6 +21,7 @@ from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Table
+from bkctl.user_data import private
 from bkctl.verdict.notice import routine
 
 # With all rows counted as modified, the table is due for TiDB's automatic analysis.
@@ -101,4 +102,4 @@ def _describe(table: _Unanalyzed) -> str:
         return f"the table was not analyzed ({why}), and has the statistics from the backup"
     if copy.problem:
         note += f"; copying the statistics from the backup stopped ({copy.problem})"
-    return f"{note}; run: ANALYZE TABLE {quoted(*table.chosen.new_name)}"
+    return f"{note}; run: ANALYZE TABLE {private(quoted(*table.chosen.new_name))}"

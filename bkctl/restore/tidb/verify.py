@@ -47,6 +47,7 @@ from bkctl.tidb.tablecodec import TablePart, part_of
 from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.supported_features import read_known_model
 from bkctl.tidb.values.table_decoder import TableRows
+from bkctl.user_data import private
 
 _Column = tuple[int | str, ByteStrings, Mask | bool]
 """The name of a hash, the strings to add to it, and which of them are NULL."""
@@ -195,7 +196,7 @@ class TableVerifier:
         new_ids = {each.name.folded: each.id for each in new.partitions}
         whole = [("", old.id, new.id)]
         places = [
-            (f" of partition {each.name.text}", each.id, new_ids.get(each.name.folded, 0))
+            (f" of partition {private(each.name.text)}", each.id, new_ids.get(each.name.folded, 0))
             for each in old.partitions
             if not self._partitions or each.name.folded in self._partitions
         ] or whole
@@ -210,7 +211,7 @@ class TableVerifier:
             is_same = old_ids == ids and not index.is_global
             for where, old_id, new_id in whole if index.is_global else places:
                 parts = TablePart(old_id, index.id), TablePart(new_id, indexes[index.name.folded])
-                label = f"entries of index {index.name.text!a}{where}"
+                label = f"entries of index {private(ascii(index.name.text))}{where}"
                 self._parts[parts[0]] = _Part(
                     name, label, *(Shape(e, None, is_same) for e in parts)
                 )

@@ -8,6 +8,7 @@ from itertools import count
 from msgspec.structs import replace
 
 from bkctl.tidb.schema.table_info import Name, Table
+from bkctl.user_data import private
 
 _MAX_NAME_LENGTH = 64
 
@@ -33,7 +34,8 @@ def with_unique_check_names(
         constraints.append(replace(constraint, name=name))
         if name != constraint.name:
             notes.append(
-                f"CHECK constraint {constraint.name.text!a} is named {name.text!a}, because "
-                "another table in the database has a constraint with the original name"
+                f"CHECK constraint {private(ascii(constraint.name.text))} is named "
+                f"{private(ascii(name.text))}, because another table in the database has a "
+                "constraint with the original name"
             )
     return replace(table, constraint_info=constraints), notes

@@ -22,6 +22,7 @@ from bkctl.tidb.schema.table_info import (
     Table,
     TimeToLive,
 )
+from bkctl.user_data import private
 
 _REPORTED_FLAGS = AUTO_INCREMENT | ON_UPDATE_NOW
 _OPTIONS = {
@@ -60,13 +61,22 @@ def differences(old: Table, new: Table) -> Iterator[str]:
     else:
         for column, other in zip(old_columns, new_columns, strict=True):
             if _stored_as(column) != _stored_as(other):
-                yield f"column {other.name.text!a} is {_stored_as(other)}, not {_stored_as(column)}"
+                yield (
+                    f"column {private(ascii(other.name.text))} is {private(_stored_as(other))}, "
+                    f"not {private(_stored_as(column))}"
+                )
     for index in old.indexes:
         found = same_index(index, new)
         if found is None:
-            yield f"the table has no index {index.name.text!a} although the backup has it"
+            yield (
+                f"the table has no index {private(ascii(index.name.text))} although the backup has "
+                "it"
+            )
         elif _traits(index) != _traits(found):
-            yield f"index {index.name.text!a} has a different definition than in the backup"
+            yield (
+                f"index {private(ascii(index.name.text))} has a different definition than in the "
+                "backup"
+            )
     if [each.name.folded for each in old.partitions] != [e.name.folded for e in new.partitions]:
         yield "the table has different partitions than in the backup"
 
@@ -82,11 +92,11 @@ def losses(old: Table, new: Table) -> Iterator[str]:
     yield from _ttl_losses(old.ttl, new.ttl)
     for column, other in zip(_visible_columns(old), _visible_columns(new), strict=True):
         if _column_options(column) != _column_options(other):
-            yield f"the default, comment or ON UPDATE of column {column.name.text!a}"
+            yield f"the default, comment or ON UPDATE of column {private(ascii(column.name.text))}"
     for index in old.indexes:
         found = same_index(index, new)
         if found and (index.comment, index.is_invisible) != (found.comment, found.is_invisible):
-            yield f"the comment or INVISIBLE of index {index.name.text!a}"
+            yield f"the comment or INVISIBLE of index {private(ascii(index.name.text))}"
     if len(old.constraints) != len(new.constraints):
         yield "CHECK constraints (TiDB ignores them unless tidb_enable_check_constraint is ON)"
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
 from bkctl.tidb.schema.table_info import BECOMES_NOT_NULL
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5, read_loader
+from bkctl.user_data import private
 
 _PUBLIC = 5
 # The column flags NOT NULL and UNSIGNED.
@@ -51,12 +52,12 @@ def change_between(in_backup: TableInfo, current: TableInfo) -> str:
         before = {each.get("id"): each for each in objects_in(in_backup.document, member)}
         after = {each.get("id"): each for each in objects_in(current.document, member)}
         for document in (after[key] for key in after.keys() - before.keys()):
-            return f"{what} {_name(document, name)} was added"
+            return f"{what} {private(_name(document, name))} was added"
         for document in (before[key] for key in before.keys() - after.keys()):
-            return f"{what} {_name(document, name)} was dropped"
+            return f"{what} {private(_name(document, name))} was dropped"
         for key, document in before.items():
             if signature(document, in_backup) != signature(after[key], current):
-                return f"{what} {_name(document, name)} was changed"
+                return f"{what} {private(_name(document, name))} was changed"
     if _select_members(in_backup.document, _HANDLE) != _select_members(current.document, _HANDLE):
         return "the primary key was changed"
     if in_backup.physical_ids != current.physical_ids:

@@ -28,6 +28,7 @@ from bkctl.tidb.schema.repair_statements import stored_indexes
 from bkctl.tidb.schema.table_info import Column, Index, Table
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.tidb.values.encode_default import stored_default
+from bkctl.user_data import private
 
 
 class MovedPart(Struct, frozen=True):
@@ -95,7 +96,7 @@ def describe_reordering(old: Table, new: Table) -> Iterator[str]:
     rebuilt = indexes_to_rebuild(old, new)
     if rebuilt and old.indexes[-len(rebuilt) :] != rebuilt:
         names = ", ".join(ascii(each.name.text) for each in rebuilt)
-        yield f"TiDB builds these indexes from the rows, so they come last: {names}"
+        yield f"TiDB builds these indexes from the rows, so they come last: {private(names)}"
 
 
 def _needs_rebuild(old: Table, index: Index, other: Index | None) -> bool:

@@ -8,21 +8,29 @@ shop=shop_old                  rename a database; a rule for one of its tables t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
+from itertools import count
 
 from msgspec import Struct
 
-from bkctl.errors import UsageError
+from bkctl.errors import Advice, UsageError
 from bkctl.tidb.schema.identifiers import quoted
+from bkctl.user_data import private
 
 _NAME = r"(?:`(?:[^`]|``)+`|[^`.=]+)"
 _RULE = re.compile(rf"({_NAME})(?:\.({_NAME}))?=({_NAME})(?:\.({_NAME}))?")
 _MAX_LENGTH = 64
+_MOST_RULES = 10
 # Matches a string literal, which is left unchanged, or a qualified table name.
 _REFERENCE = re.compile(r"'(?:[^'\\]|\\.|'')*'|`((?:[^`]|``)+)`\.`((?:[^`]|``)+)`", re.DOTALL)
 
 TableName = tuple[str, str]
 """A database name and a table name."""
+
+
+def shown_name(name: TableName) -> str:
+    """Return `database.table` for a message, marked as user data."""
+    return private(".".join(name))
 
 
 class Renames(Struct, frozen=True):
@@ -41,13 +49,13 @@ class Renames(Struct, frozen=True):
             names = [_plain(each) for each in match.groups()] if match else []
             if not names or (names[1] == "") != (names[3] == ""):
                 raise UsageError(
-                    f"--rename {text!a}: invalid rule; write db.table=db.new for a table, or "
-                    "db=new for a database"
+                    f"--rename {private(ascii(text))}: invalid rule; write db.table=db.new for a "
+                    "table, or db=new for a database"
                 )
             if any(len(each) > _MAX_LENGTH for each in names):
                 raise UsageError(
-                    f"--rename {text!a}: names can have {_MAX_LENGTH} characters at most; choose "
-                    "a shorter database or table name"
+                    f"--rename {private(ascii(text))}: names can have {_MAX_LENGTH} characters at "
+                    "most; choose a shorter database or table name"
                 )
             database, table, new_database, new_table = names
             is_known = (
@@ -57,8 +65,8 @@ class Renames(Struct, frozen=True):
             )
             if is_known:
                 raise UsageError(
-                    f"--rename {text!a}: an earlier --rename already renames this table or "
-                    "database; remove one of the two"
+                    f"--rename {private(ascii(text))}: an earlier --rename already renames this "
+                    "table or database; remove one of the two"
                 )
             if table:
                 tables[database.lower(), table.lower()] = (new_database, new_table)
@@ -78,14 +86,14 @@ class Renames(Struct, frozen=True):
         for name in self.tables:
             if name not in selected:
                 raise UsageError(
-                    f"--rename {'.'.join(name)}: no such table is among the tables selected for "
-                    "restore; check the name and --filter"
+                    f"--rename {private('.'.join(name))}: no such table is among the tables "
+                    "selected for restore; check the name and --filter"
                 )
         for database in self.databases:
             if database not in databases:
                 raise UsageError(
-                    f"--rename {database}: no table of this database is selected for restore; "
-                    "check the name and --filter"
+                    f"--rename {private(database)}: no table of this database is selected for "
+                    "restore; check the name and --filter"
                 )
         seen: set[TableName] = set()
         for name in selected:
@@ -93,10 +101,32 @@ class Renames(Struct, frozen=True):
             folded = (new[0].lower(), new[1].lower())
             if folded in seen:
                 raise UsageError(
-                    f"--rename: several tables would be called {'.'.join(new)}; choose "
+                    f"--rename: several tables would be called {private('.'.join(new))}; choose "
                     "distinct new names"
                 )
             seen.add(folded)
+
+
+def renaming(tables: Iterable[TableName], suffix: str, taken: Container[TableName] = ()) -> Advice:
+    """Return the advice to restore `tables` as copies, whose lower-case names are not `taken`.
+
+    Many tables are renamed by their databases, which keeps the command short.
+    """
+    names = list(tables)
+    if len(names) > _MOST_RULES:
+        names = list(dict.fromkeys((database, "") for database, _ in names))
+
+    def rule(database: str, table: str) -> str:
+        stem = (table or database)[: _MAX_LENGTH - len(suffix) - 4]
+        found = (f"{stem}_{suffix}{number if number > 1 else ''}" for number in count(1))
+        new = next(each for each in found if (database.lower(), each.lower()) not in taken)
+        sides = ((database, table), (database, new)) if table else ((database,), (new,))
+        return "=".join(
+            ".".join(each if each.isidentifier() else quoted(each) for each in side)
+            for side in sides
+        )
+
+    return Advice("To restore a copy", {"rename": [private(rule(*each)) for each in names]})
 
 
 def with_new_names(statement: str, names: Mapping[TableName, TableName]) -> str:

@@ -18,6 +18,7 @@ from bkctl.tidb.schema.partial_indexes import parse_condition
 from bkctl.tidb.schema.table_info import UNSIGNED, Column, Partition, Table
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
+from bkctl.user_data import private
 
 UTC = "+00:00"
 SERVER_ZONE = "IF(@@global.time_zone = 'SYSTEM', @@system_time_zone, @@global.time_zone)"
@@ -204,9 +205,9 @@ def describe_full_counter(table: Table, name: str) -> list[str]:
     if table.auto_inc_id < limit:
         return []
     note = (
-        f"its next AUTO_INCREMENT value, {table.auto_inc_id}, does not fit the table, because "
-        "TiDB reserves IDs in blocks. Before you insert rows, choose an N above all IDs in use, "
-        f"and run: ALTER TABLE {name} FORCE AUTO_INCREMENT = N"
+        f"its next AUTO_INCREMENT value, {private(table.auto_inc_id)}, does not fit the table, "
+        "because TiDB reserves IDs in blocks. Before you insert rows, choose an N above all IDs in "
+        f"use, and run: ALTER TABLE {private(name)} FORCE AUTO_INCREMENT = N"
     )
     return [note]
 
