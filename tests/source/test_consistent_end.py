@@ -147,7 +147,7 @@ def test_an_export_ends_two_minutes_ago(cluster, tmp_path):
 @pytest.mark.parametrize("ahead", [200, 3600])
 def test_a_clock_that_is_ahead_moves_only_the_default_end_back(cluster, ahead):
     patch = CLOCK.format(ahead) + BUSY
-    done = back_up(cluster, "--end-ts", "-130s", patch=patch)
+    done = back_up(cluster, "--end-ts", cluster.now() + compose(60_000), patch=patch)
     assert (done.returncode, "this machine's clock is ahead" in done.stderr) == (2, True)
     done = back_up(cluster, patch=patch)
     assert (done.returncode, "this machine's clock is ahead" in done.stderr) == (0, True)
