@@ -58,6 +58,7 @@ from bkctl.process.surroundings import working_directory
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log, quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.commands.runtime.backup_reporting import OutcomeReporter
@@ -526,7 +527,7 @@ def _log_error(error: BaseException, message: str, kind: str = "other") -> None:
 
 def _log_bug(bug: WorkerBugError) -> None:
     for line in bug.traceback.splitlines():
-        log.error("traceback", line)
+        log.error("traceback", line if line.startswith(" ") else private(line))
     _log_error(bug, f"{bug}; report it with this message and the traceback above")
 
 

@@ -39,6 +39,7 @@ from bkctl.keys import KeyRange
 from bkctl.process import progress
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.clients.pacing import Work
@@ -243,7 +244,8 @@ class ChangeFinder:
         elif error.kv_error.HasField("locked"):
             answers.locked.append(error.kv_error.locked.key)
         else:
-            answers.problem = f"store {store_id} reports: {error.msg or error.region_error.message}"
+            reported = private(error.msg or error.region_error.message)
+            answers.problem = f"store {store_id} reports: {reported}"
         self._on_progress()
 
 

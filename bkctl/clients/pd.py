@@ -30,6 +30,7 @@ from bkctl.process.deadline import FIRST_CONTACT_SECONDS, Deadline, RetryCause
 from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
 from bkctl.security import Tls
+from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
     import grpc
@@ -300,7 +301,7 @@ class PdClient:
                 return read_region(answer.region, answer.leader)
             # After a split, PD may have no Region until both halves have sent a heartbeat.
             deadline.wait(
-                RetryCause.MOVED, f"PD has no Region that contains key {key.hex().upper()}"
+                RetryCause.MOVED, f"PD has no Region that contains key {private_key(key)}"
             )
 
     def scan_regions(self, start: bytes, end: bytes = b"") -> Iterator[Region]:
@@ -324,7 +325,7 @@ class PdClient:
                     RetryCause.MOVED,
                     (
                         "cannot list the cluster's Regions: PD's regions have a gap at key "
-                        f"{key.hex().upper()}"
+                        f"{private_key(key)}"
                     ),
                 )
             else:

@@ -9,6 +9,7 @@ from bkctl.codec.proto import errorpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
+from bkctl.user_data import private
 
 
 class RegionRefusedError(ClusterError):
@@ -57,7 +58,7 @@ def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> Clust
     """
     where = f"region {region.id} on store {store_id}"
     kind = next((field.name for field, _ in error.ListFields() if field.name != "message"), "")
-    what = f"{where}: {kind.replace('_', ' ') or error.message or 'refused'}"
+    what = f"{where}: {kind.replace('_', ' ') or private(error.message) or 'refused'}"
     if error.HasField("server_is_busy"):
         reason = error.server_is_busy.reason
         return RegionRefusedError(
@@ -72,7 +73,7 @@ def refusal_of(error: errorpb_pb2.Error, region: Region, store_id: int) -> Clust
             RetryCause.BUSY,
         )
     if error.HasField("raft_entry_too_large"):
-        return ClusterError(f"TiKV rejected a write to {what}: {error.message}")
+        return ClusterError(f"TiKV rejected a write to {what}: {private(error.message)}")
     if kind in _WAITING:
         return RegionRefusedError(what, RetryCause.BUSY)
     return RegionRefusedError(what, RetryCause.MOVED, is_changed=kind in _CHANGED)

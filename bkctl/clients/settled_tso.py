@@ -23,6 +23,7 @@ from bkctl.codec.tso import IN_FLIGHT, physical_ms
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.security import Tls
+from bkctl.user_data import private
 from bkctl.verdict.notice import Notify, routine
 
 _PD_SECONDS = ELECTION_SECONDS
@@ -136,4 +137,5 @@ def _raise_max_ts(pd: PdClient, store: StoreInfo, ts: int) -> str:
     # Other Region errors, such as server_is_busy, can come before max_ts is raised.
     if answer.region_error.HasField("region_not_found"):
         return ""
-    return f"the store rejected the request ({answer.region_error.message or answer.error.abort})"
+    reported = private(answer.region_error.message or answer.error.abort)
+    return f"the store rejected the request ({reported})"

@@ -16,6 +16,7 @@ from msgspec import Struct
 from bkctl.errors import ClusterError, UsageError, missing_library
 from bkctl.security import Tls
 from bkctl.tidb.schema.ddl import DDL_MODE
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from typing import Self
@@ -208,7 +209,9 @@ def _sql_errors(server: SqlServer) -> Iterator[None]:
         code, message = _parse_error(e)
         is_lost = not code or code in _CLIENT_ERRORS or isinstance(e, OSError)
         error = SqlError if is_lost else StatementRejectedError
-        raise error(f"{server}: {message} (error {code})", code) from None
+        raise error(
+            f"{server}: {message if is_lost else private(message)} (error {code})", code
+        ) from None
 
 
 # Access denied: for the database, the password, the host, or the lack of TLS.

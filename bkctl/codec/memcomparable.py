@@ -11,6 +11,7 @@ A key whose length is a multiple of 8 gets one more group, all padding. Source: 
 from __future__ import annotations
 
 from bkctl.errors import CorruptionError
+from bkctl.user_data import private_key
 
 _GROUP = 8
 _ENCODED_GROUP = 9
@@ -106,5 +107,5 @@ def _diagnose(encoded_key: bytes) -> CorruptionError:
 
 def _invalid_key_error(encoded_key: bytes, defect: str) -> CorruptionError:
     return CorruptionError(
-        f"{encoded_key.hex().upper()} is not a memcomparable key (TiKV's key encoding): {defect}"
+        f"{private_key(encoded_key)} is not a memcomparable key (TiKV's key encoding): {defect}"
     )

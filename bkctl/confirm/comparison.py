@@ -14,6 +14,7 @@ from bkctl.confirm.early import EarlyAnswers
 from bkctl.confirm.queues import StoreQueues
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.keys import NO_KEYS, KeySet
+from bkctl.user_data import private
 
 _MOST_NAMES = 12
 # So many pieces fail in a row only if no store answers.
@@ -161,7 +162,7 @@ class Comparison:
             )
             names += islice((name for name, own in tables if self._has_data(own)), _MOST_NAMES + 1)
         more = " and other tables" if len(names) > _MOST_NAMES else ""
-        return ", ".join(names[:_MOST_NAMES]) + more or f"the keys {keys}"
+        return private(", ".join(names[:_MOST_NAMES])) + more or f"the keys {keys}"
 
     def _has_data(self, keys: KeySet) -> bool:
         try:

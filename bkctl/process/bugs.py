@@ -11,6 +11,8 @@ import traceback
 from collections.abc import Iterator
 from pathlib import Path
 
+from bkctl.user_data import private, private_key
+
 _SUBJECT = "bkctl_subject"
 _MAX_SUMMARY = 300
 
@@ -38,7 +40,7 @@ class WorkerBugError(Exception):
 
 
 def _headline(error: Exception) -> str:
-    summary = f"{type(error).__name__}: {error}".removesuffix(": ")[:_MAX_SUMMARY]
+    summary = f"{type(error).__name__}: {private(str(error)[:_MAX_SUMMARY])}".removesuffix(": ")
     subject = getattr(error, _SUBJECT, "")
     return f"a worker process hit a bug in bkctl{subject and f' at {subject}'} ({summary})"
 
@@ -62,4 +64,4 @@ def working_on(subject: str) -> Iterator[None]:
 
 def in_range(start_key: bytes, end_key: bytes) -> contextlib.AbstractContextManager[None]:
     """Have the report of a bug in the `with` block name a range of raw user keys."""
-    return working_on(f"the key range [{start_key.hex().upper()}, {end_key.hex().upper()})")
+    return working_on(f"the key range [{private_key(start_key)}, {private_key(end_key)})")

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -27,6 +27,7 @@ from bkctl.process.files.small import read_pieces
 from bkctl.regions.collector import collector_paused
 from bkctl.regions.json_stream import JsonStream
 from bkctl.regions.region import NO_EPOCH, ROLES, Peer, Peers, Region, RegionEpoch
+from bkctl.user_data import private
 
 # A Region takes about 500 bytes, or three times that if the JSON is indented.
 _MAX_BYTES = 1 << 32
@@ -135,9 +136,12 @@ def _region_list(stream: JsonStream, source: str) -> list[Region]:
     return stream.elements(_REGIONS, reader.many, reader.one)
 
 
-def dump(regions: Iterable[Region]) -> str:
-    """Format Regions as PD's JSON for `parse`, one per line with upper-case hex keys."""
-    lines = [json.dumps(_as_json(region), separators=(",", ":")) for region in regions]
+def dump(regions: Iterable[Region], shown: Callable[[dict[str, object]], object] = dict) -> str:
+    """Format Regions as PD's JSON for `parse`, one per line with upper-case hex keys.
+
+    `shown` can redact each Region's JSON object.
+    """
+    lines = [json.dumps(shown(_as_json(region)), separators=(",", ":")) for region in regions]
     return f'{{"count":{len(lines)},"regions":[\n' + ",\n".join(lines) + "\n]}\n"
 
 
@@ -298,7 +302,9 @@ class RegionReader:
             key = b""
         # `bytes.fromhex` accepts spaces, so check the length too.
         if 2 * len(key) != len(text):
-            raise ValueError(f"{field}: {_describe_value(text)} is not a hexadecimal string")
+            raise ValueError(
+                f"{field}: {private(_describe_value(text))} is not a hexadecimal string"
+            )
         # In a sorted map, each Region starts where the previous one ends.
         if key == self._last_key:
             return self._last_key

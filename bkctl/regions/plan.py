@@ -18,6 +18,7 @@ from bkctl.keys import KeyRange
 from bkctl.regions.collector import collector_paused
 from bkctl.regions.region import Region
 from bkctl.regions.region_map import RegionMap, SkippedRegion, is_before_end
+from bkctl.user_data import private_key
 
 _DATA_PREFIX = b"z"
 _DATA_END = b"{"
@@ -122,8 +123,8 @@ class RegionWalker:
     ) -> None:
         if end_key and end_key <= start_key:
             raise UsageError(
-                f"the end key {end_key.hex().upper()} is not after the start key "
-                f"{start_key.hex().upper()}; ranges are [start, end), so specify a later --end-key"
+                f"the end key {private_key(end_key)} is not after the start key "
+                f"{private_key(start_key)}; ranges are [start, end), so specify a later --end-key"
             )
         self._store_id = store_id
         self._next_start = _to_encoded_key(start_key, is_raw)

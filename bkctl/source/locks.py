@@ -28,6 +28,7 @@ from bkctl.process import idle
 from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.regions.plan import BackupRange
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.user_data import private_key
 from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
@@ -288,8 +289,8 @@ class AskCluster(Struct, frozen=True):
         if stays is None:
             return None
         message = (
-            f"key is locked: key {stays.key.hex().upper()}, primary "
-            f"{stays.primary.hex().upper()}, start_ts {stays.start_ts}; {stays.why}; a longer "
+            f"key is locked: key {private_key(stays.key)}, primary "
+            f"{private_key(stays.primary)}, start_ts {stays.start_ts}; {stays.why}; a longer "
             f"--wait-locks waits for the transaction; {EARLIER_END_TS}"
         )
         return replace(failure, message=message, is_held=True)

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
+from bkctl.user_data import private
 
 _MAX_FILE_BYTES = 1 << 20
 # A listing of the repository holds the recorded rules of every backup in memory.
@@ -80,7 +81,7 @@ class TableFilter(Struct, frozen=True):
             if stripped.startswith("@"):
                 rules += _from_file(Path(stripped[1:]))
             else:
-                rules += _parse(stripped, f"--filter {text!a}")
+                rules += _parse(stripped, f"--filter {private(ascii(text))}")
         return cls(tuple(rules), texts, on_unused)
 
     @classmethod
@@ -153,7 +154,9 @@ class TableFilter(Struct, frozen=True):
             unused = [rule for rule in unused if not rule.fits(database, table)]
         if unused and self.on_unused is not None:
             texts = ", ".join(dict.fromkeys(rule.text for rule in unused))
-            self.on_unused(f"--filter: no table is selected by {texts}; check the spelling")
+            self.on_unused(
+                f"--filter: no table is selected by {private(texts)}; check the spelling"
+            )
 
     def takes_database(self, database: str) -> bool:
         """Return whether the filter selects a database as such, as `db.*` does."""
@@ -207,8 +210,8 @@ def _parse(text: str, where: str) -> list[_Rule]:
     table, rest = _pattern(rest[1:], where)
     if rest:
         raise UsageError(
-            f"{where}: {rest!a} is left over after the table name in this filter rule; write the "
-            "rule as db.table"
+            f"{where}: {private(ascii(rest))} is left over after the table name in this filter "
+            "rule; write the rule as db.table"
         )
     normal = f"{'' if takes else '!'}{_normalized(names[:dot])}.{_normalized(names[dot + 1 :])}"
     return [_Rule(database, table, takes, text, normal)]
@@ -291,8 +294,8 @@ def _character(text: str, at: int, where: str) -> tuple[str, int]:
         return f"[{'^' if match[1] else ''}{inside}]", match.end()
     if not _PLAIN.match(character):
         raise UsageError(
-            f"{where}: {character!a} must be in a quoted name, or have a backslash before it, "
-            "because table filters reserve this special character"
+            f"{where}: {private(ascii(character))} must be in a quoted name, or have a backslash "
+            "before it, because table filters reserve this special character"
         )
     return re.escape(character), at + 1
 

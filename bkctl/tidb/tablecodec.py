@@ -20,6 +20,7 @@ from msgspec import Struct
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
+from bkctl.user_data import private, private_key
 
 TABLE = b"t"
 META = b"m"
@@ -155,8 +156,8 @@ def field_of(raw_key: bytes, key: bytes) -> bytes:
     prefix = META + encode(key) + _HASH_FIELD
     if not raw_key.startswith(prefix):
         raise CorruptionError(
-            f"TiDB's metadata is corrupt: {raw_key.hex().upper()} is not a field of the TiDB meta "
-            f"hash {key!r}"
+            f"TiDB's metadata is corrupt: {private_key(raw_key)} is not a field of the TiDB meta "
+            f"hash {private(repr(key))}"
         )
     return decode(raw_key[len(prefix) :])
 

@@ -31,6 +31,7 @@ from bkctl.repository.read.base_chain import BaseChain, load_base_chain
 from bkctl.source.model.base import BaseBackup
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
+from bkctl.user_data import private_key
 
 _MOST_JITTER_SECONDS = 90 * 60
 
@@ -562,4 +563,4 @@ def _no_base_error(
 def _format_range(window: KeyRange) -> str:
     if not window.start_key and not window.end_key:
         return "the entire key range"
-    return f"[{window.start_key.hex().upper()}, {window.end_key.hex().upper()})"
+    return f"[{private_key(window.start_key)}, {private_key(window.end_key)})"

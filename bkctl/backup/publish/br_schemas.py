@@ -38,6 +38,7 @@ from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo, to_json
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META, META_END, part_of, table_of, table_prefix
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.backup.state import BackupSetup
@@ -147,12 +148,13 @@ def with_schemas(
 def _notes(meta: BackupMeta, missing: Sequence[str], wanted: TableFilter | None) -> tuple[str, ...]:
     notes = []
     if wanted is not None:
-        notes.append(f"limited to tables that fit {' '.join(wanted.texts)}")
+        notes.append(f"limited to tables that fit {private(' '.join(wanted.texts))}")
     elif missing:
         names = ", ".join(missing[:_MAX_LISTED])
         more = f" and {len(missing) - _MAX_LISTED:,} more" if len(missing) > _MAX_LISTED else ""
         notes.append(
-            f"br will not restore tables whose data is not fully in this backup: {names}{more}"
+            "br will not restore tables whose data is not fully in this backup: "
+            f"{private(names)}{more}"
         )
     if meta.tables is not None and not meta.tables.new_collations:
         notes.append(
@@ -206,7 +208,7 @@ def describe_tables(
     for statement in collector.statements:
         notify(
             "br restore cannot set a table's AUTO_INCREMENT counter to 2^63 or more; after br "
-            f"restore, run: {statement}"
+            f"restore, run: {private(statement)}"
         )
     return structs.replace(meta, tables=tables, is_txn_kv=False), collector.missing
 

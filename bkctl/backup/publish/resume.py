@@ -25,6 +25,7 @@ from bkctl.source.model.scope import Scope
 from bkctl.source.planning_steps import digest_of_keys
 from bkctl.store.open_store import Source
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -141,9 +142,10 @@ def check_same_settings(backup_dir: BackupDir, settings: Mapping[str, object]) -
             )
         if recorded.get(name) != value:
             raise UsageError(
-                f"{backup_dir.where} was started with {name} {recorded.get(name)!r}, but this run "
-                f"has {value!r}; a backup can be continued only with the same settings, so use "
-                "the original setting, or start a new backup with a different --name"
+                f"{backup_dir.where} was started with {name} {private(repr(recorded.get(name)))}, "
+                f"but this run has {private(repr(value))}; a backup can be continued only with the "
+                "same settings, so use the original setting, or start a new backup with a "
+                "different --name"
             )
 
 

@@ -20,6 +20,7 @@ from bkctl.repository.read.base_chain import BaseChain
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.table_info_header import describe_loading, read_loader, read_name
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, SCHEMAS, SCHEMAS_END
+from bkctl.user_data import private
 from bkctl.verdict.notice import Notify, routine
 
 _PD_SECONDS = 5.0
@@ -80,7 +81,7 @@ def _unknown_tables(pairs: Iterable[tuple[bytes, bytes]], notify: Notify) -> Ite
                 if isinstance(document := loads(value), dict) and (
                     own := unknown_features(document)
                 ):
-                    yield f", such as {read_name(value)!a} with {own[0]}"
+                    yield f", such as {private(ascii(read_name(value)))} with {own[0]}"
     if loading:
         others = f", as may {loading - 1:,} more" * (loading > 1)
         notify(f"{first}{others}; take another backup when the load has ended")

@@ -28,6 +28,7 @@ from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.codec.proto.kvrpcpb_pb2 import Action, CheckTxnStatusResponse, LockInfo, Op
 from bkctl.codec.tso import LOGICAL_BITS, physical_ms
 from bkctl.errors import ClusterError
+from bkctl.user_data import private, private_key
 
 _PAGE = 1024
 _KEYS_AT_A_TIME = 256
@@ -58,7 +59,7 @@ class OpenLock(Struct, frozen=True):
     why: str
 
     def __str__(self) -> str:
-        return f"key {self.key.hex().upper()} is locked since {self.start_ts}: {self.why}"
+        return f"key {private_key(self.key)} is locked since {self.start_ts}: {self.why}"
 
 
 class _TxnOutcome(Struct, frozen=True):
@@ -452,5 +453,6 @@ def check_answer(error: kvrpcpb_pb2.KeyError) -> None:
         field, value = error.ListFields()[0]
         details = " ".join(str(value).split())[:_MAX_DETAILS]
         raise ClusterError(
-            f"TiKV rejected a transaction request: {field.name.replace('_', ' ')}: {details}"
+            f"TiKV rejected a transaction request: {field.name.replace('_', ' ')}: "
+            f"{private(details)}"
         )

@@ -11,6 +11,7 @@ from bkctl.clients.kv.batches import answers_by_region
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
+from bkctl.user_data import private
 
 _REQUEST_KEYS = 1024
 # A request is one Raft entry, which TiKV limits, so a larger value is sent alone.
@@ -59,4 +60,4 @@ def _ask(stores: StoreClient, changes: Sequence[RawChange], method: Any, make: A
     ):
         if answer.error:
             details = " ".join(answer.error.split())[:200]
-            raise ClusterError(f"TiKV rejected a RawKV write: {details}")
+            raise ClusterError(f"TiKV rejected a RawKV write: {private(details)}")

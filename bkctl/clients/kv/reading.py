@@ -19,6 +19,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Region
+from bkctl.user_data import private, private_key
 
 _PIECE_BYTES = 1 << 20
 _FIRST_LIMIT = 64
@@ -136,5 +137,5 @@ def _pages(
 
 def _describe_key_error(error: kvrpcpb_pb2.KeyError) -> str:
     if error.HasField("locked"):
-        return f"key {error.locked.key.hex().upper()} is locked since {error.locked.lock_version}"
-    return " ".join((error.abort or error.retryable or str(error)).split())
+        return f"key {private_key(error.locked.key)} is locked since {error.locked.lock_version}"
+    return private(" ".join((error.abort or error.retryable or str(error)).split()))

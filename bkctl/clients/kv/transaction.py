@@ -24,6 +24,7 @@ from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
 from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
+from bkctl.user_data import private_key
 
 Change = tuple[bytes, "bytes | None"]
 """A user key, and its value, or None for a delete."""
@@ -234,7 +235,7 @@ def _check_conflict(error: Refusal) -> None:
     if error.HasField("conflict") and error.conflict.start_ts == error.conflict.conflict_ts:
         raise ClusterError(_ROLLED_BACK)
     if error.HasField("conflict"):
-        key, commit_ts = error.conflict.key.hex().upper(), error.conflict.conflict_commit_ts
+        key, commit_ts = private_key(error.conflict.key), error.conflict.conflict_commit_ts
         raise ClusterError(
             f"write conflict: key {key} was written by another client at {commit_ts}: {_AGAIN}"
         )

@@ -19,8 +19,11 @@ from msgspec import Struct
 from typer.models import ArgumentInfo, OptionInfo
 
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.user_data import private
 
 _BASE64_KEY = re.compile(r"[A-Za-z0-9+/]{43}|[A-Za-z0-9+/]+=+")
+_USER_DATA = frozenset({"KEY", "[KEY]", "DB.TABLE", "OLD=NEW"})
+"""The metavars of the options and arguments whose values are keys or table names."""
 
 
 class Printed(Struct, frozen=True):
@@ -96,7 +99,7 @@ def arguments_of(
             continue
         printed = None if field.name in unmasked else marks.get(Printed)
         for text in _texts(value, printed, absolute_paths):
-            arguments += name, text
+            arguments += name, _marked(text, marks[OptionInfo])
     return arguments
 
 
@@ -106,8 +109,13 @@ def positionals_of(declarations: Iterable[Parameter], values: Mapping[str, objec
     for field in declarations:
         marks = {type(each): each for each in get_args(field.annotation)[1:]}
         if ArgumentInfo in marks:
-            arguments += _texts(values.get(field.name), marks.get(Printed), absolute_paths=False)
+            texts = _texts(values.get(field.name), marks.get(Printed), absolute_paths=False)
+            arguments += (_marked(text, marks[ArgumentInfo]) for text in texts)
     return arguments
+
+
+def _marked(text: str, declared: OptionInfo | ArgumentInfo) -> str:
+    return private(text) if declared.metavar in _USER_DATA else text
 
 
 def _texts(value: object, printed: Printed | None, absolute_paths: bool) -> Iterator[str]:

@@ -14,6 +14,7 @@ from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.regions.keyspace import MAX_KEYSPACE_ID, keyspace_key_range
 from bkctl.ui.terminal.human import format_names
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
@@ -103,8 +104,9 @@ class KeyOptions(OptionGroup, frozen=True):
 def _checked(first: bytes, last: bytes) -> tuple[bytes, bytes]:
     if last and last <= first:
         raise UsageError(
-            f"--end-key {last.hex().upper()} is not after --start-key {first.hex().upper()}, so "
-            "the key range is empty; the end key is exclusive, so specify a later --end-key"
+            f"--end-key {private(last.hex().upper())} is not after --start-key "
+            f"{private(first.hex().upper())}, so the key range is empty; the end key is exclusive, "
+            "so specify a later --end-key"
         )
     return first, last
 

@@ -9,6 +9,7 @@ from enum import StrEnum
 from bkctl.codec.memcomparable import decode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.ui.terminal import log
+from bkctl.user_data import private, private_key
 
 
 class KeyFormat(StrEnum):
@@ -52,14 +53,14 @@ def parse_key(text: str, key_format: KeyFormat | str) -> bytes:
         return raw_key
     if key_format is KeyFormat.TABLE and text:
         raise UsageError(
-            f"{text!a} is not a table key; write it like t100, t100_r625 or t100_i2_0380 (t is "
-            "followed by the table ID, r by the row ID, and i by the index ID)"
+            f"{private(ascii(text))} is not a table key; write it like t100, t100_r625 or "
+            "t100_i2_0380 (t is followed by the table ID, r by the row ID, and i by the index ID)"
         )
     digits = text[2:] if text[:2] in ("0x", "0X") else text
     if not _HEX.fullmatch(digits):
         raise UsageError(
-            f"{text!a} is not a hexadecimal key (two digits per byte) or a table key like "
-            "t100_r625; for keys written as text, see --key-format"
+            f"{private(ascii(text))} is not a hexadecimal key (two digits per byte) or a table key "
+            "like t100_r625; for keys written as text, see --key-format"
         )
     return _decoded(bytes.fromhex(digits))
 
@@ -76,8 +77,8 @@ def _decoded(key: bytes) -> bytes:
     log.info(
         "encoded_key",
         (
-            f"key {key.hex().upper()} looks like an encoded key, so the decoded key "
-            f"{raw_key.hex().upper()} is used instead. To prevent decoding, write it with "
+            f"key {private_key(key)} looks like an encoded key, so the decoded key "
+            f"{private_key(raw_key)} is used instead. To prevent decoding, write it with "
             "--key-format escaped"
         ),
     )
@@ -110,6 +111,6 @@ def _unescape(match: re.Match[bytes]) -> bytes:
             return bytes([number])
     sequence = os.fsdecode(match[0])
     raise UsageError(
-        f"{ascii(sequence)[1:-1]} is not a valid escape sequence; write \\xNN, \\NNN in octal "
-        "up to \\377, \\n or \\\\"
+        f"{private(ascii(sequence)[1:-1])} is not a valid escape sequence; write \\xNN, \\NNN in "
+        "octal up to \\377, \\n or \\\\"
     )

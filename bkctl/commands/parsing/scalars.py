@@ -16,6 +16,7 @@ import typer
 
 from bkctl.process.files.ownership import UntrustedError, resolve_links
 from bkctl.ui.terminal import secrets
+from bkctl.user_data import private
 
 _TRUTHS = {"1": True, "true": True, "0": False, "false": False}
 _MAX_DIGITS = 18
@@ -133,7 +134,7 @@ def _describe_invalid(value: Any, kind: Any, info: Any) -> str:
 
     For other types, return an empty string, so that Typer's own message is used.
     """
-    quoted_value = ascii(str(value)[:60])
+    quoted_value = private(ascii(str(value)[:60]))
     if isinstance(kind, type) and issubclass(kind, Enum):
         return f"{quoted_value} is not one of {', '.join(str(each.value) for each in kind)}"
     if kind is bool:

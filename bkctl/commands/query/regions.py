@@ -257,7 +257,7 @@ def _print(loaded: RegionMap, skipped: list[SkippedRegion]) -> None:
 
     every = [*loaded.regions, *(dropped.region for dropped in loaded.dropped)]
     every.sort(key=lambda region: (region.start_key, region.id))
-    sys.stdout.write(redaction.text(pd.dump(every)))
+    sys.stdout.write(pd.dump(every, redaction.document))
     for reason, count in Counter(entry.reason for entry in skipped).items():
         left_out = format_count(count, "Region")
         log.info("left_out", f"skipped {left_out}: {reason}", regions=count, reason=reason)

@@ -28,6 +28,7 @@ from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.user_data import private_key
 from bkctl.verdict.notice import Message
 
 if TYPE_CHECKING:
@@ -339,7 +340,7 @@ def _print(page: Page, request: ClusterRequest, result: ClusterResult, *, dry_ru
     damage_report.print_tables(page, result.repair)
     lines = [str(finding) for finding in result.findings]
     for each in result.differences:
-        start, end = each.keys.start_key.hex().upper(), each.keys.end_key.hex().upper()
+        start, end = private_key(each.keys.start_key), private_key(each.keys.end_key)
         if (each.found.kvs, each.found.size) == (each.expected.kvs, each.expected.size):
             lines.append(f"keys [{start}, {end}): the cluster has other pairs than the backup")
             continue

@@ -19,6 +19,7 @@ from bkctl.process.events import Listener, Listeners, OperationCounts
 from bkctl.process.shortage import os_error_reason
 from bkctl.process.watchdog import WATCHDOG, finish_within
 from bkctl.ui.terminal import log, quiet, secrets
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.commands.options.hooks import Hooks
@@ -243,4 +244,4 @@ def as_bkctl_error(error: BaseException | None) -> BkctlError:
         return CancelledError(exit_code_of(error) - 128)
     if isinstance(error, OSError):
         return BkctlError(f"{error.filename or 'input or output'}: {os_error_reason(error)}")
-    return BkctlError(f"{type(error).__name__}: {error}")
+    return BkctlError(f"{type(error).__name__}: {private(error)}")

@@ -36,6 +36,7 @@ from bkctl.mvcc.format.version_batch import (
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.mvcc.scan.raw_scan import RawLayout, Tails, account_raw
 from bkctl.store.datadir.store_ident import API_V1, API_V2
+from bkctl.user_data import private_key
 
 MAX_PROBLEMS = 1000
 _NO_KEYS = ByteStrings.of(())
@@ -288,8 +289,8 @@ def _read_keys(keys: ByteStrings, previous: bytes) -> VersionKeys:
 def _describe_key(data_key: bytes, is_raw: bool) -> str:
     """Format a record's raw user key for a message, or its stored key if it cannot be decoded."""
     if is_raw:
-        return f"key {data_key[1:].hex().upper()}"
+        return f"key {private_key(data_key[1:])}"
     try:
-        return f"key {decode_data_key(data_key[:-TS_SIZE]).hex().upper()}"
+        return f"key {private_key(decode_data_key(data_key[:-TS_SIZE]))}"
     except CorruptionError:
-        return f"stored key {data_key.hex().upper()}"
+        return f"stored key {private_key(data_key)}"

@@ -19,6 +19,7 @@ from bkctl.codec.crc64 import xored_crcs, xored_crcs_of_one_length
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, transposed
 from bkctl.errors import CorruptionError
+from bkctl.user_data import private_key
 
 _WORD, _GROUP = 8, 9
 _FULL = 0xFF
@@ -76,7 +77,7 @@ class Accounting:
             rows = keys.padded()
             if (is_bad := _not_memcomparable(keys, rows)).any():
                 raise CorruptionError(
-                    f"a key is not memcomparable near {keys[int(is_bad.argmax())].hex().upper()}: "
+                    f"a key is not memcomparable near {private_key(keys[int(is_bad.argmax())])}: "
                     "its encoding (a group marker or the padding) is corrupt"
                 )
             self._add(_raw_words(rows), raw_key_lengths(keys), own)

@@ -14,6 +14,7 @@ import contextlib
 
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.errors import BkctlError, CorruptionError
+from bkctl.user_data import private_key
 
 DATA_PREFIX = b"z"
 DATA_END = b"{"
@@ -40,7 +41,7 @@ def split_versioned(data_key: bytes) -> tuple[bytes, int]:
     """Split a data key into (raw user key, timestamp); raise CorruptionError if it is malformed."""
     if len(data_key) < 1 + 9 + TS_SIZE or not data_key.startswith(DATA_PREFIX):
         raise CorruptionError(
-            f"key {data_key.hex().upper()} is not a versioned data key (a z prefix, an "
+            f"key {private_key(data_key)} is not a versioned data key (a z prefix, an "
             "encoded user key and a timestamp)"
         )
     return decode_data_key(data_key[:-TS_SIZE]), decode_ts(data_key[-TS_SIZE:])
@@ -49,9 +50,7 @@ def split_versioned(data_key: bytes) -> tuple[bytes, int]:
 def decode_data_key(data_key: bytes) -> bytes:
     """Return the raw user key in a data key without a timestamp, or raise CorruptionError."""
     if not data_key.startswith(DATA_PREFIX):
-        raise CorruptionError(
-            f"key {data_key.hex().upper()} is not a data key (it has no z prefix)"
-        )
+        raise CorruptionError(f"key {private_key(data_key)} is not a data key (it has no z prefix)")
     return decode(data_key[1:])
 
 

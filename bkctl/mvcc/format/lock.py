@@ -18,6 +18,7 @@ from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.user_data import private
 
 EARLIER_END_TS = (
     "an --end-ts below start_ts also avoids the lock, but drops every commit after that time, "
@@ -111,8 +112,8 @@ def parse_lock(value: bytes) -> Lock:
     """Parse a lock record; raise CorruptionError for an unknown type or a truncated field."""
     if not value or value[0] not in _TYPES:
         raise CorruptionError(
-            f"found a transaction lock of unknown type {value[:1]!r} (bkctl supports P, D, L, S "
-            "and H), so it is from a newer TiKV or is corrupt"
+            f"found a transaction lock of unknown type {private(repr(value[:1]))} (bkctl supports "
+            "P, D, L, S and H), so it is from a newer TiKV or is corrupt"
         )
     if value[0] == SHARED:
         return Lock(SHARED, b"", 0, 0)

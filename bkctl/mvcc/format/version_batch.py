@@ -14,6 +14,7 @@ from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, distinct, every
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE
 from bkctl.mvcc.format.write import WRITE_TYPES, parse_write
+from bkctl.user_data import private_key
 
 _MIN_KEY = 1 + 9 + TS_SIZE
 _MAX_VARINT = 10
@@ -47,7 +48,7 @@ class VersionKeys(Struct):
         if int(keys.lengths.min()) < _MIN_KEY:
             shortest = keys[int(keys.lengths.argmin())]
             raise CorruptionError(
-                f"key {shortest.hex().upper()} is not a versioned key: it is too short to "
+                f"key {private_key(shortest)} is not a versioned key: it is too short to "
                 "hold a user key and a timestamp"
             )
         is_new = keys.trimmed(0, TS_SIZE).differs_from_previous(previous)

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
+from bkctl.user_data import private
 
 PUT, DELETE, LOCK, ROLLBACK = b"PDLR"
 WRITE_TYPES = frozenset(b"PDLR")
@@ -43,8 +44,8 @@ def parse_write(value: bytes) -> WriteRecord:
         raise CorruptionError("the MVCC data is corrupt: found an empty write record")
     if value[0] not in WRITE_TYPES:
         raise CorruptionError(
-            f"found a write record of unknown type {value[:1]!r} (bkctl supports P, D, L and R), "
-            "so it is from a newer TiKV or is corrupt"
+            f"found a write record of unknown type {private(repr(value[:1]))} (bkctl supports P, "
+            "D, L and R), so it is from a newer TiKV or is corrupt"
         )
     start_ts, pos = decode_uvarint(value, 1)
     short_value: bytes | None = None

@@ -29,6 +29,7 @@ from bkctl.mvcc.format.version_batch import VersionKeys, WriteRecords
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.mvcc.scan.changed_values import ChainRecordSource, ValueComparison
 from bkctl.mvcc.scan.raw_scan import is_deletion
+from bkctl.user_data import private_key
 
 MIN_BATCH_RECORDS = 4096
 """The number of records that are collected before they are returned."""
@@ -139,7 +140,7 @@ class ChangedRecords:
         for user_key, key in replaced.items():
             if changed[user_key] > key:  # newer versions sort first
                 raise NoBaseError(
-                    f"key {user_key.hex().upper()} is older in the store than in the base backup, "
+                    f"key {private_key(user_key)} is older in the store than in the base backup, "
                     "so an incremental backup cannot record the change (a restore would prefer "
                     "the base backup's newer version)"
                 )

@@ -20,6 +20,7 @@ from bkctl.mvcc.format.keys import TS_SIZE, attach_raw_key
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
 from bkctl.store.titan.stored import StoredValues
+from bkctl.user_data import private_key
 
 _BARREN_CHUNKS = 2
 # Switch to lookups after _SAMPLE values were scanned, if at most one in _FEW was needed.
@@ -204,7 +205,7 @@ def _find(wanted: ByteStrings, keys: ByteStrings) -> I64:
 def _missing(key: bytes) -> CorruptionError:
     return attach_raw_key(
         MissingValueError(
-            f"the value of {key.hex().upper()} is missing from the default column family, "
+            f"the value of {private_key(key)} is missing from the default column family, "
             "although a write record refers to it; the store is corrupt"
         ),
         key,

@@ -34,6 +34,7 @@ from bkctl.mvcc.format.lock import DELETE, PUT, DecidedLock, Lock, UnreadableSta
 from bkctl.mvcc.format.write import ROLLBACK, parse_write
 from bkctl.mvcc.scan.lock_inference import End, FindStore, infer_txn_outcome
 from bkctl.store.scan.rocksdb_scan import RecordReader, RecordScan
+from bkctl.user_data import private_key
 
 _BATCH = 256
 _TAKEN = 4096
@@ -145,7 +146,7 @@ def _find_end(database: RecordReader, primary: bytes, start_ts: int) -> End | No
                 record = parse_write(value)
             except CorruptionError as e:
                 raise CorruptionError(
-                    f"{e} at key {key.hex().upper()} in the write column family, so the "
+                    f"{e} at key {private_key(key)} in the write column family, so the "
                     "status of a transaction cannot be checked"
                 ) from None
             commit_ts = decode_ts(key[-TS_SIZE:])

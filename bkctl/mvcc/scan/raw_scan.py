@@ -25,6 +25,7 @@ from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, attach_raw_key
 from bkctl.mvcc.format.version_batch import VersionKeys
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1TTL, API_V2, expired_by
 from bkctl.store.db.database import Database
+from bkctl.user_data import private_key
 
 _EXPIRY_SIZE = 8
 _HAS_EXPIRY, _IS_DELETED = 1, 2
@@ -151,7 +152,7 @@ class Tails(Struct, frozen=True):
         if unknown.any():
             number = int(unknown.argmax())
             error = CorruptionError(
-                f"the value of {keys[number].hex().upper()} ends in the flags "
+                f"the value of {private_key(keys[number])} ends in the flags "
                 f"{int(flags[number]):#04x}, which are not valid in API V2; the RawKV data is "
                 "corrupt, or uses a different API version"
             )
@@ -205,7 +206,7 @@ def _check_lengths(keys: ByteStrings, values: ByteStrings, least: int) -> None:
         key = keys[int(values.lengths.argmin())]
         version = API_NAMES[API_V1TTL if least == _EXPIRY_SIZE else API_V2]
         error = CorruptionError(
-            f"the value of {key.hex().upper()} is too short to hold the expiry or flags of API "
+            f"the value of {private_key(key)} is too short to hold the expiry or flags of API "
             f"{version}; the store is corrupt, or uses a different API version"
         )
         if version == API_NAMES[API_V2]:

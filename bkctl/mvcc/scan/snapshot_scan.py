@@ -31,6 +31,7 @@ from bkctl.mvcc.scan.lock_resolution import Decider, WithDecided, committed_reco
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.db.database import Database
+from bkctl.user_data import private_key
 
 _LOCKS_AT_A_TIME = 1024
 # Limit the batch size, because a scan can only be stopped or report progress between batches.
@@ -228,14 +229,14 @@ def _lock_at(data_key: bytes, value: bytes) -> Lock:
         return parse_lock(value)
     except CorruptionError as e:
         raise CorruptionError(
-            f"{e} at key {data_key.hex().upper()}, so the transaction lock cannot be read"
+            f"{e} at key {private_key(data_key)}, so the transaction lock cannot be read"
         ) from None
 
 
 def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> BlockedError:
     why = "add --resolve-locks" if decider is None else decider.why_undecided(lock)
     error = BlockedError(
-        f"key is locked: key {raw_key.hex().upper()}, primary {lock.primary.hex().upper()}, "
+        f"key is locked: key {private_key(raw_key)}, primary {private_key(lock.primary)}, "
         f"start_ts {lock.start_ts}, ttl {lock.ttl} ms; {why}{LOCK_REMEDY}"
     )
     error.raw_key, error.lock = raw_key, BlockingLock(raw_key, lock.primary, lock.start_ts)

@@ -26,6 +26,7 @@ from bkctl.mvcc.format.version_batch import (
     with_timestamps,
 )
 from bkctl.mvcc.format.write import DELETE, PUT, without_fence
+from bkctl.user_data import private_key
 
 
 class DecidedKeys:
@@ -187,7 +188,7 @@ class Picker:
 def _at_key(record_error: DamagedRecordError, keys: ByteStrings, row: int) -> CorruptionError:
     return attach_raw_key(
         CorruptionError(
-            f"{record_error} at key {keys[row].hex().upper()} in the write column family"
+            f"{record_error} at key {private_key(keys[row])} in the write column family"
         ),
         keys[row],
     )

@@ -39,6 +39,7 @@ from bkctl.store.scan.merging_scan import SEEK_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.titan.blobs import Blobs
 from bkctl.store.titan.manifest import FOLDER
+from bkctl.user_data import private
 
 _WRITE_BUFFER = 16 << 20
 _BLOCK_CACHE, _BLOCK_SIZE, _FORMAT_VERSION = 8 << 20, 32 << 10, 5
@@ -210,7 +211,9 @@ class RocksKv:
         if failure := rocksdb_host_failure(text, self._source, self._db_dir):
             return failure
         text = text.replace(str(self._db_dir), str(self._source))
-        return CorruptionError(f"{self._source}: the WAL or the Raft log cannot be applied: {text}")
+        return CorruptionError(
+            f"{self._source}: the WAL or the Raft log cannot be applied: {private(text)}"
+        )
 
 
 def _options(*, is_direct: bool = False) -> Options:

@@ -31,6 +31,7 @@ from bkctl.store.datadir.priority import Priority
 from bkctl.store.datadir.read_policy import UNRESTRICTED, ReadPolicy
 from bkctl.store.db.database import Database
 from bkctl.store.snapshot.snapshot import StoreSnapshot
+from bkctl.user_data import private_key
 
 _FAMILY = "default"
 _PREFIX = b"\x01\x02"
@@ -67,7 +68,7 @@ class RocksRaftLog(RaftLog):
             key = records[0][0]
             if len(key) not in (_PREFIX_SIZE, _KEY_SIZE):
                 raise CorruptionError(
-                    f"{self.path}: the Raft log has a malformed key {key.hex().upper()}, so it is "
+                    f"{self.path}: the Raft log has a malformed key {private_key(key)}, so it is "
                     "corrupt"
                 )
             region_id = int.from_bytes(key[len(_PREFIX) : len(_PREFIX) + _ID_SIZE], "big")
@@ -231,6 +232,6 @@ def _entry_key(region_id: int, index: int) -> bytes:
 def _index(key: bytes, path: Path) -> int:
     if len(key) != _KEY_SIZE:
         raise CorruptionError(
-            f"{path}: the Raft log has a malformed key {key.hex().upper()}, so it is corrupt"
+            f"{path}: the Raft log has a malformed key {private_key(key)}, so it is corrupt"
         )
     return int.from_bytes(key[_PREFIX_SIZE:], "big")

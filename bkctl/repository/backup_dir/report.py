@@ -78,7 +78,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct, structs
 
-from bkctl.codec.json_struct import Count, Hex, read_struct
+from bkctl.codec.json_struct import Count, Hex, Sentence, read_struct
 from bkctl.codec.stream import ByteStream
 from bkctl.keys import KeyRange as KeyRange
 from bkctl.keys import KeySet
@@ -141,7 +141,7 @@ class RangeError(Struct, frozen=True):
     start_key: Hex
     end_key: Hex
     kind: str
-    message: str
+    message: Sentence
 
 
 class PartNote(Struct, frozen=True):
@@ -250,7 +250,7 @@ class Report(Struct, frozen=True):
     sequences: tuple[StoreSequence, ...] = ()
     held_back_bytes: Count = 0
     uncertain: tuple[UncoveredKeys, ...] = ()
-    repairs: tuple[str, ...] = ()
+    repairs: tuple[Sentence, ...] = ()
     older: tuple[UncoveredKeys, ...] = ()
     stopped: bool = False
     filter: tuple[str, ...] = ()

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from bkctl.codec.json_struct import Count
+from bkctl.codec.json_struct import Count, Sentence
 from bkctl.repository.backup_dir.report_fields import Number
 
 _Share = Annotated[float, Meta(ge=0, le=1)]
@@ -33,13 +33,13 @@ class Confirmation(Struct, frozen=True):
 
     share: _Share = 0.0
     not_compared: _Share = 0.0
-    reason: str = ""
-    difference: str = ""
+    reason: Sentence = ""
+    difference: Sentence = ""
     repaired: Count = 0
     ends_chain: bool = False
     doubts_bases: bool = False
     sampled_pairs: Count = 0
-    sample_failure: str = ""
+    sample_failure: Sentence = ""
     turns: tuple[Count, Count] = (0, 0)
     bytes_read: Count = 0
     seconds: Number = 0.0

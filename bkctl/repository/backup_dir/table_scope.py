@@ -20,6 +20,7 @@ from bkctl.repository.backup_dir.schema_entries import ddl_jobs, schema_entries
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.tidb.schema.meta_reader import TableInfo
@@ -153,7 +154,8 @@ def describe_tables(tables: Iterable[ScopedTable]) -> str:
 
 def _listed(noun: str, names: list[str]) -> str:
     more = f" and {len(names) - _SHOWN_NAMES:,} more" if len(names) > _SHOWN_NAMES else ""
-    return f"{noun}{'s' if len(names) > 1 else ''} {', '.join(names[:_SHOWN_NAMES])}{more}"
+    shown = private(", ".join(names[:_SHOWN_NAMES]))
+    return f"{noun}{'s' if len(names) > 1 else ''} {shown}{more}"
 
 
 def keys_of_ids(physical_ids: Iterable[int], keyspace: bytes = b"") -> KeySet:

@@ -34,6 +34,7 @@ from bkctl.repository.backupmeta.br_compat import REPLAYED_TABLES, is_by_br_of_t
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.store.datadir.store_ident import API_V2
+from bkctl.user_data import private_key
 
 _KEYSPACE_SIZE = 4
 _BACKFILLED = "a DDL job was writing them while its base backup was taken"
@@ -349,5 +350,5 @@ def _create_hole(keys: KeySet, omitting_backup: ChainLink, other: ChainLink) -> 
 
 
 def _format_keys(keys: KeyRange) -> str:
-    start, end = keys.start_key.hex().upper(), keys.end_key.hex().upper()
+    start, end = private_key(keys.start_key), private_key(keys.end_key)
     return f"keys {start or 'from the start'} to {end or 'the end'}"

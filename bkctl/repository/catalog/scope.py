@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import TableScope
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -62,8 +63,8 @@ class BackupScope(Struct, frozen=True):
         if self.tables is not None:
             return self.tables.describe()
         if self.filters.startswith(HIDDEN):
-            return f"some keys or tables (encrypted {self.filters})"
-        limits = [f"tables that fit {self.filters}"] if self.filters else []
+            return f"some keys or tables (encrypted {private(self.filters)})"
+        limits = [f"tables that fit {private(self.filters)}"] if self.filters else []
         if self.key_range is not None and self.has_key_limits:
             limits.insert(0, f"keys {KeySet((self.key_range,))}")
         return ", ".join(limits) or "all keys"

@@ -34,6 +34,7 @@ from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
 from bkctl.storage.base import NotFoundError, read_many
 from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
+from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -303,7 +304,7 @@ class RawSnapshot:
             found = parse_raw_value(stored, self._api_version)
         except CorruptionError as e:
             raise CorruptionError(
-                f"{file.name}: cannot decode the RawKV value of key {raw_key.hex().upper()}: {e}"
+                f"{file.name}: cannot decode the RawKV value of key {private_key(raw_key)}: {e}"
             ) from None
         if found.is_deleted:
             return BackedUpVersion(raw_key, None, ts)
@@ -400,6 +401,6 @@ def _find(entries: _Pairs, wanted_key: bytes, file_name: str) -> bytes:
                 return value
             break
     raise CorruptionError(
-        f"{file_name}: the value of {wanted_key.hex().upper()} is missing from the default CF "
+        f"{file_name}: the value of {private_key(wanted_key)} is missing from the default CF "
         "file, so the backup is corrupt"
     )

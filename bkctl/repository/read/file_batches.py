@@ -16,6 +16,7 @@ from bkctl.mvcc.format.version_batch import WriteRecords, decode_timestamps, wit
 from bkctl.mvcc.format.write import PUT
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.read.record_batches import KeysAndValues
+from bkctl.user_data import private_key
 
 Records = Iterator[KeysAndValues]
 _Fetch = Callable[[ByteStrings], Iterator[ByteStrings]]
@@ -112,4 +113,4 @@ class _LongValues:
 
 
 def _missing(key: bytes) -> CorruptionError:
-    return CorruptionError(f"the value of {key.hex().upper()} is missing from the default CF file")
+    return CorruptionError(f"the value of {private_key(key)} is missing from the default CF file")

@@ -14,6 +14,7 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.read.chain_reader import Answer, ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, RECORD_SIZE, TablePart, row_of, table_of
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.tidb.schema.table_info import Table
@@ -143,7 +144,7 @@ class RowReader:
             try:
                 model = read_known_model(table.document)
             except UnsupportedTableError as e:
-                return _TableSchema(why_not=f"table {table.full_name}: {e}")
+                return _TableSchema(why_not=f"table {private(table.full_name)}: {e}")
             name = table.physical_names[table_id]
             return _TableSchema(name, with_read_time(model, self._reader.end_ts))
         if problem := self._reader.found_tables.problem:

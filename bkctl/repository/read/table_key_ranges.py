@@ -26,6 +26,7 @@ from bkctl.tidb.schema.meta_reader import (
 )
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, table_prefix
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -149,7 +150,8 @@ def keys_of_tables(
             )
     if not found:
         raise NoSuchTableError(
-            f"--filter {' '.join(wanted.texts)}: no table fits this filter; use the form db.table"
+            f"--filter {private(' '.join(wanted.texts))}: no table fits this filter; use the form "
+            "db.table"
         )
     wanted.check_used(names)
     return KeySet.of(found)

@@ -23,6 +23,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.chain_records import ChainRecords, ChainScan
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.user_data import private_key
 
 _BATCHES_BEFORE_SEEK = 2
 
@@ -87,7 +88,7 @@ class ValueCursor:
         value = self._values.find(data_key, data_key + encode_ts(record.start_ts))
         if value is None:
             raise CorruptionError(
-                f"{self._chain.newest[0].where}: the value of {data_key.hex().upper()} is missing "
+                f"{self._chain.newest[0].where}: the value of {private_key(data_key)} is missing "
                 "from the default CF, so the backup is corrupt"
             )
         return value

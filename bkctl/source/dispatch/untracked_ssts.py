@@ -19,6 +19,7 @@ from bkctl.keys import KeySet
 from bkctl.store.datadir.damage import DATA_START, REBUILD_OPTIONS, UncertainKeys
 from bkctl.store.format.manifest import LiveFile
 from bkctl.store.snapshot.removed_files import affected_keys
+from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
     from bkctl.raft.replayed_store import RaftSource
@@ -64,7 +65,7 @@ def check_untracked_ssts(source: RaftSource) -> None:
         held = source.held_keys(only_applied=sample.is_ingested)
         if (key := _absent_key(sample, held, source)) is None:
             continue
-        what = f"key {key.hex().upper()}, which is missing from the store"
+        what = f"key {private_key(key)}, which is missing from the store"
         if not sample.has_index:
             error = CorruptionError(
                 f"{path}: this SST file has no valid index, and contains {what}"

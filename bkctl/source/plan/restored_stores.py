@@ -26,6 +26,7 @@ from bkctl.tidb.schema.restore_marks import (
     parse_marks,
     unfinished_mark,
 )
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
@@ -88,7 +89,7 @@ def check_restore_finished[Request: SourceRequest](
         remedy = (
             "Wait for the restore, or continue it with --resume. To abandon it and keep the "
             "cluster as it is, run bkctl restore with its --storage and --pd, and with "
-            f"--start-key {start.hex().upper()} --end-key {end.hex().upper()}"
+            f"--start-key {private(start.hex().upper())} --end-key {private(end.hex().upper())}"
         )
     elif _has_mark(stores, scope, start, scope.end_ts):
         problem = f"a restore into this cluster had not finished at {format_ts(scope.end_ts)}"

@@ -11,6 +11,7 @@ from bkctl.errors import SourceError, UsageError
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -41,7 +42,7 @@ def require_tikv_keys(store: OpenStore, scope: Scope, *, is_damaged: bool) -> No
             if not key.startswith(prefixes):
                 raise SourceError(
                     f"{store.path}: this RocksDB is not a TiKV store: its key "
-                    f"{key[:_SHOWN_BYTES].hex().upper()} lacks TiKV's prefix z (hex 7A), so a "
+                    f"{private_key(key[:_SHOWN_BYTES])} lacks TiKV's prefix z (hex 7A), so a "
                     "backup would miss it; check --db, or use RocksDB's own backup tools"
                 )
 

@@ -16,6 +16,7 @@ from bkctl.codec.sorted_strings import common_with_previous
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, as_scalars, every, put
 from bkctl.errors import CorruptionError
 from bkctl.sst.format.blocks import TRAILER_SIZE
+from bkctl.user_data import private_key
 
 RESTART_INTERVAL = 16
 # Sequence number 0, type 1 (a value): the trailer of every key in a file written for ingestion.
@@ -130,7 +131,7 @@ def _shared(keys: ByteStrings) -> I64:
         key = keys[int(ascends.argmin()) + 1]
         raise CorruptionError(
             "cannot write the SST file: keys are out of order at "
-            f"{key.hex().upper() or 'an empty key'}"
+            f"{private_key(key) or 'an empty key'}"
         )
     shared = np.zeros(len(keys), np.int64)
     np.minimum(keys.common[1:], keys.shorter(), out=shared[1:])

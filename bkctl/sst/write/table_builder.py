@@ -36,6 +36,7 @@ from bkctl.sst.format.footer import (
 from bkctl.sst.format.properties import EXTERNAL_VERSION, GLOBAL_SEQNO
 from bkctl.sst.write.block_encoder import encode_blocks, encode_index
 from bkctl.sst.write.block_reuse import BlockRows, find_reusable_blocks, from_row
+from bkctl.user_data import private_key
 
 # The newest format that TiKV up to 6.2 reads. Format 5 changes only filters, which are not written.
 FORMAT_VERSION = 4
@@ -100,7 +101,7 @@ class TableBuilder:
         first, last = keys[0], keys[len(keys) - 1]
         if self.last_key is not None and first <= self.last_key:
             raise CorruptionError(
-                f"cannot write the SST file: keys are out of order at {first.hex().upper()}"
+                f"cannot write the SST file: keys are out of order at {private_key(first)}"
             )
         self.last_key = last
         key_bytes, value_bytes = int(keys.lengths.sum()), int(values.lengths.sum())

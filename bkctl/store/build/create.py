@@ -31,6 +31,7 @@ from bkctl.process.shortage import (
     write_error_advice,
 )
 from bkctl.store.format.wal_files import matching_files
+from bkctl.user_data import private
 
 TIKV_FAMILIES = ("default", "lock", "write", "raft")
 _OPEN_FILES = 64
@@ -168,7 +169,7 @@ class NewStore:
         text = rocksdb_message(error)
         is_io = any(os.strerror(each) in text for each in IO_ERRNOS | SHORTAGE_ERRNOS)
         if text.startswith(corruption) and not is_io:
-            return CorruptionError(f"{self.path}: {text}")
+            return CorruptionError(f"{self.path}: {private(text)}")
         if shortage := shortage_in_message(text):
             return StorageError(f"{self.path}: cannot create the store: {shortage}")
         return StorageError(

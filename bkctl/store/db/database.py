@@ -21,6 +21,7 @@ from bkctl.store.format.version_state import VALUE_FAMILY
 from bkctl.store.scan.rocksdb_scan import LimitedScan, RecordScan, Scan
 from bkctl.store.titan.manifest import FOLDER
 from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_error
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     # Imported only for batch scans: they load NumPy, which inspecting a store does not need.
@@ -268,7 +269,7 @@ class Database:
         text = text.replace(str(self._db_dir), str(self._source))
         while text.startswith("Corruption: Corruption:"):
             text = text.removeprefix("Corruption: ")
-        return CorruptionError(f"{self._source}: RocksDB cannot read the store: {text}")
+        return CorruptionError(f"{self._source}: RocksDB cannot read the store: {private(text)}")
 
     def _rocksdb_scan(
         self, family: str, lower: bytes, upper: bytes, readahead: int | None

@@ -27,6 +27,7 @@ from bkctl.store.scan.rocksdb_scan import RecordScan
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.titan.blobs import Blobs
 from bkctl.store.titan.stored import StoredValues
+from bkctl.user_data import private_key
 
 _PLAIN_RECORDS = 4096
 _PLAIN_BYTES = 1 << 20
@@ -124,7 +125,7 @@ class ColumnScan:
         if read is not None and read[1].is_blob is not None and self._family != BLOB_FAMILY:
             key = read[0][int(read[1].is_blob.argmax())]
             raise CorruptionError(
-                f"column family {self._family} has a blob index at key {key.hex().upper()}, but "
+                f"column family {self._family} has a blob index at key {private_key(key)}, but "
                 f"Titan stores only values of column family {BLOB_FAMILY}; the store is corrupt"
             )
         return read

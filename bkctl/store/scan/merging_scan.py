@@ -36,6 +36,7 @@ from bkctl.store.scan.run_cursor import Cursor, Position, decoded, position
 from bkctl.store.scan.table_cache import Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
+from bkctl.user_data import private_key
 
 SCAN_CHUNK = 1 << 20
 SEEK_CHUNK = 64 << 10
@@ -148,8 +149,7 @@ class MergedScan:
         in_order.clear()
         if self._passed is not None and position(merged, 0) <= self._passed:
             raise CorruptionError(
-                "the SST files are corrupt: keys are out of order at "
-                f"{merged.keys[0].hex().upper()}"
+                f"the SST files are corrupt: keys are out of order at {private_key(merged.keys[0])}"
             )
         self._passed = position(merged, len(merged) - 1)
         return self._inside(merged)

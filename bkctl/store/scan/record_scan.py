@@ -22,6 +22,7 @@ from bkctl.store.scan.decoded_blocks import KIND_BITS, UnreadableError
 from bkctl.store.scan.table_cache import SortedRun, Tables
 from bkctl.store.titan import blob_index
 from bkctl.store.titan.stored import StoredValues
+from bkctl.user_data import private_key
 
 _MAX_TRAILER = (1 << 64) - 1
 _KIND_MASK = (1 << KIND_BITS) - 1
@@ -114,7 +115,7 @@ def _check_order(
     for key, inverted, _ in records:
         if last is not None and (key, inverted) <= last:
             raise CorruptionError(
-                f"the SST file is corrupt: keys are out of order at {key.hex().upper()}"
+                f"the SST file is corrupt: keys are out of order at {private_key(key)}"
             )
         last = key, inverted
     return last

@@ -13,6 +13,7 @@ from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.sst.read.uncompressed_blocks import PlainBlocks
 from bkctl.store.scan.decoded_blocks import FileBlocks, records, uncompressed_block_sizes
 from bkctl.store.scan.table_cache import SortedRun, SstTable, Tables
+from bkctl.user_data import private_key
 
 MAX_TRAILER = (1 << 64) - 1
 # Runs with fewer pending bytes than this are decoded together.
@@ -162,7 +163,7 @@ class Cursor:
         """
         if self._last is not None and first <= self._last:
             raise CorruptionError(
-                f"the SST files are corrupt: keys are out of order at {first[0].hex().upper()}"
+                f"the SST files are corrupt: keys are out of order at {private_key(first[0])}"
             )
         self._last = last
         self.reached = max(self.reached, last)
@@ -276,5 +277,5 @@ def _check_order(columns: Columns, starts: I64) -> None:
     if len(out_of_order):
         key = columns.keys[int(out_of_order[0]) + 1]
         raise CorruptionError(
-            f"the SST files are corrupt: keys are out of order at {key.hex().upper()}"
+            f"the SST files are corrupt: keys are out of order at {private_key(key)}"
         )

@@ -16,6 +16,7 @@ from msgspec import Struct
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.process.helper import Helper, HelperDiedError
 from bkctl.store.datadir.store_ident import IDENT_KEY
+from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
     from bkctl.store.db.database import Database
@@ -201,6 +202,6 @@ class _RequestHandler:
         if len(key) + len(value) > _MAX_VALUE:
             raise CorruptionError(
                 f"{self._source}: the store's metadata is corrupt: a record of "
-                f"{len(value)} bytes under the key {key[:32].hex().upper()} of column family "
+                f"{len(value)} bytes under the key {private_key(key[:32])} of column family "
                 f"{family} is too large to be a metadata record"
             )

@@ -22,6 +22,7 @@ from bkctl.store.format.removals import RemovalTracker, RemovedSst
 from bkctl.store.format.version_edit import NEXT_FILE
 from bkctl.store.format.wal_files import file_numbers, matching_files
 from bkctl.store.snapshot.named_manifest import NamedManifest
+from bkctl.user_data import private_key
 
 _REMOVED = "a repair tool has removed this file from the MANIFEST"
 
@@ -89,8 +90,8 @@ def refusal(db_dir: Path, file: LiveFile) -> CorruptionError:
     """Return the error for a store that needs `file`, which a repair tool has removed."""
     return CorruptionError(
         f"{db_dir / file.name}: {_REMOVED}, so the store lacks its records (column family "
-        f"{file.family}, keys {file.smallest_key.hex().upper()} to "
-        f"{file.largest_key.hex().upper()}); do not start TiKV yet, because it deletes such files"
+        f"{file.family}, keys {private_key(file.smallest_key)} to "
+        f"{private_key(file.largest_key)}); do not start TiKV yet, because it deletes such files"
     )
 
 

@@ -14,6 +14,7 @@ from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error
 from bkctl.store.titan.manifest import FOLDER
 from bkctl.store.titan.merge_rewrite import is_merge_failure, merge_rewrite_error
+from bkctl.user_data import private
 
 FLUSH_BUFFER = 16 << 20
 """The memtable size in bytes at which a column family is flushed to an SST file."""
@@ -116,4 +117,6 @@ def _flush(db_dir: Path, source: Path) -> None:
             text += (
                 "; the WAL refers to values in blob files, but the store has no titandb directory"
             )
-        raise CorruptionError(f"{source}: the write-ahead log cannot be replayed: {text}") from None
+        raise CorruptionError(
+            f"{source}: the write-ahead log cannot be replayed: {private(text)}"
+        ) from None

@@ -34,6 +34,7 @@ from bkctl.sst.format.footer import (
     encode_handle,
 )
 from bkctl.sst.read.reader import DICTIONARY
+from bkctl.user_data import private_key
 
 RECORD_HEADER_SIZE = 9
 FOOTER_SIZE = 32
@@ -149,7 +150,7 @@ class BlobFile:
         prefix = encode_uvarint(len(key)) + key
         if not plain.startswith(prefix, start):
             raise CorruptionError(
-                f"the blob record does not belong to key {key.hex().upper()}: the Titan blob file "
+                f"the blob record does not belong to key {private_key(key)}: the Titan blob file "
                 "or the reference to it is corrupt"
             )
         length, pos = decode_uvarint(plain, start + len(prefix))

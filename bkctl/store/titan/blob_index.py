@@ -18,6 +18,7 @@ from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.sst.read.entry_offsets import varints
 from bkctl.store.titan.log_entries import IN_FILES
+from bkctl.user_data import private
 
 KIND = 0x11
 _MAX_VARINT = 8
@@ -47,8 +48,8 @@ class BlobIndexes(Struct, frozen=True):
         if not is_known.all():
             damaged = values[int(is_known.argmin())]
             raise CorruptionError(
-                f"a Titan blob index cannot be read: {damaged.hex():.80} (hex) is not a valid "
-                "reference to a blob file, so the store is corrupt"
+                f"a Titan blob index cannot be read: {private(damaged[:40].hex())} (hex) is not a "
+                "valid reference to a blob file, so the store is corrupt"
             )
         return cls(files, offsets, sizes)
 

@@ -25,6 +25,7 @@ from bkctl.store.titan.blob_index import BlobIndexes
 from bkctl.store.titan.manifest import blob_name
 from bkctl.store.titan.merge_rewrite import DELETION_MARKER, merge_rewrite_error
 from bkctl.store.titan.stored import StoredValues
+from bkctl.user_data import private_key
 
 _OPEN_FILES = 64
 _FETCH_BYTES = 2 << 20
@@ -156,7 +157,7 @@ class Blobs:
         except CorruptionError as invalid_blob_index:
             raise CorruptionError(
                 f"{self._display_dir.parent}: {invalid_blob_index}, at or after key "
-                f"{keys[0].hex().upper()}"
+                f"{private_key(keys[0])}"
             ) from None
 
     def _file(self, number: int, key: bytes) -> BlobFile:
@@ -184,7 +185,7 @@ class Blobs:
             raise
 
     def _why_missing(self, key: bytes) -> str:
-        of_key = f"the value of {key.hex().upper()} should be stored in it"
+        of_key = f"the value of {private_key(key)} should be stored in it"
         if self.has_titandb:
             return f"titandb's MANIFEST does not list this blob file, but {of_key}"
         return (

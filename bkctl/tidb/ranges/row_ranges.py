@@ -23,6 +23,7 @@ from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_info import UNSIGNED, Index, Table, read_model
 from bkctl.tidb.tablecodec import TablePart, table_prefix
+from bkctl.user_data import private
 
 _Span = tuple[bytes, bytes | None]
 """A range of keys without their common prefix; an end of None is unbounded."""
@@ -186,10 +187,11 @@ class RowRange(Struct, frozen=True):
 
     def __str__(self) -> str:
         """Describe the range in a line that ends with SQL. Names in it may need escaping."""
-        what = "rows" if self.index is None else f"entries of index {quoted(self.index)}"
+        what = "rows" if self.index is None else f"entries of index {private(quoted(self.index))}"
+        source, where = private(self.source), private(self.where)
         if self.where == ALL_ROWS:
-            return f"{'all' if self.exact else 'some'} {what} of {self.source}"
-        return f"{'' if self.exact else 'some of the '}{what} of {self.source} WHERE {self.where}"
+            return f"{'all' if self.exact else 'some'} {what} of {source}"
+        return f"{'' if self.exact else 'some of the '}{what} of {source} WHERE {where}"
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the range as a JSON object."""

@@ -20,6 +20,7 @@ from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.row.datums import read_datum
 from bkctl.tidb.schema.table_info import Index, Table
 from bkctl.tidb.tablecodec import INDEX_SIZE
+from bkctl.user_data import private
 
 _VERSION, _HANDLE, _PARTITION, _RESTORED = 0x7D, 0x7F, 0x7E, 0x80
 _PLAIN_ENTRY = 9
@@ -103,7 +104,7 @@ def row_keys(table: Table, index: Index, keys: ByteStrings, values: ByteStrings)
         found = IndexEntries(table, index, keys, values, ends)
     except DamagedRowError:
         raise CorruptionError(
-            f"an entry of index {index.name.text!a} has no valid handle"
+            f"an entry of index {private(ascii(index.name.text))} has no valid handle"
         ) from None
     return concatenated(
         repeated(b"t", count), found.table_ids, repeated(b"_r", count), found.handles()

@@ -35,6 +35,7 @@ from bkctl.tidb.schema.table_info import (
     Table,
     TimeToLive,
 )
+from bkctl.user_data import private
 
 _FLOAT, _DOUBLE, _TIMESTAMP, _DATE, _TIME, _DATETIME, _YEAR = 4, 5, 7, 10, 11, 12, 13
 _BIT, _DECIMAL, _ENUM, _SET, _VECTOR = 16, 246, 247, 248, 225
@@ -358,8 +359,8 @@ def index_definition(table: Table, index: Index) -> str:
     """Return the SQL clause that defines an index, for CREATE TABLE or ALTER TABLE ... ADD."""
     if index.is_columnar:
         raise UsageError(
-            f"the table has an index {index.name.text!a} of a kind that only TiFlash supports "
-            "(vector, inverted or full-text), which bkctl cannot re-create"
+            f"the table has an index {private(ascii(index.name.text))} of a kind that only TiFlash "
+            "supports (vector, inverted or full-text), which bkctl cannot re-create"
         )
     parts = []
     for each in index.columns:

@@ -1,4 +1,4 @@
-"""Quote SQL identifiers. In a message, the backquotes are also how `--redact` finds a name."""
+"""Quote SQL identifiers."""
 
 from __future__ import annotations
 

@@ -38,6 +38,7 @@ from bkctl.tidb.schema.table_info_header import (
 )
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import field_of, hash_range
+from bkctl.user_data import private
 
 Records = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the key-value pairs of one snapshot in a raw user key range [start, end), in order."""
@@ -158,7 +159,9 @@ class TableInfo(Struct, frozen=True, dict=True):
         ids = {each.name.lower(): each.id for each in self.partitions}
         for name in wanted.partitions:
             if name not in ids:
-                raise NoSuchTableError(f"table {self.full_name}: it has no partition {name!a}")
+                raise NoSuchTableError(
+                    f"table {private(self.full_name)}: it has no partition {private(ascii(name))}"
+                )
         return tuple(sorted(ids[name] for name in wanted.partitions)) or self.physical_ids
 
     def column_id(self, name: str) -> int:
@@ -167,8 +170,8 @@ class TableInfo(Struct, frozen=True, dict=True):
             if _name(column, "name", b"column").lower() == name:
                 return _id(column, b"column")
         raise CorruptionError(
-            f"table {self.full_name}: cannot read the table, because its schema has no column "
-            f"{name}"
+            f"table {private(self.full_name)}: cannot read the table, because its schema has no "
+            f"column {name}"
         )
 
     @property
@@ -189,7 +192,7 @@ class TableInfo(Struct, frozen=True, dict=True):
     @property
     def physical_names(self) -> dict[int, str]:
         """A mapping from the table's ID and partition IDs to `db.table` or `db.table/partition`."""
-        parts = {each.id: f"{self.full_name}/{each.name}" for each in self.partitions}
+        parts = {each.id: f"{private(self.full_name)}/{each.name}" for each in self.partitions}
         return {self.id: self.full_name, **parts}
 
 
@@ -208,7 +211,7 @@ class SchemaReader:
         for meta_entry_name, value in self._fields(_POLICIES):
             if value[:1] != b"\0":
                 raise CorruptionError(
-                    f"schema {meta_entry_name!a}: "
+                    f"schema {private(ascii(meta_entry_name))}: "
                     f"the placement policy has {describe_unknown_format(value)}"
                 )
             yield value[1:]
@@ -360,12 +363,12 @@ def _parse(data: bytes, meta_entry_name: bytes) -> Document:
         document = loads(data, _MAX_VALUES)
     except ValueError as e:
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            f"schema {private(ascii(meta_entry_name))}: TiDB's metadata is corrupt: "
             f"the definition is not valid JSON ({e})"
         ) from None
     if not isinstance(document, dict):
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            f"schema {private(ascii(meta_entry_name))}: TiDB's metadata is corrupt: "
             "the definition is not a JSON object"
         )
     return document
@@ -393,7 +396,7 @@ def _id(document: Document, meta_entry_name: bytes) -> int:
     number = document.get("id")
     if not isinstance(number, int) or not 0 < number < 1 << 63:
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            f"schema {private(ascii(meta_entry_name))}: TiDB's metadata is corrupt: "
             "the definition has no valid ID"
         )
     return number
@@ -404,7 +407,8 @@ def _name(document: Document, member: str, meta_entry_name: bytes) -> str:
     text = name.get("O") if isinstance(name, dict) else None
     if not isinstance(text, str):
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: the definition has no name"
+            f"schema {private(ascii(meta_entry_name))}: TiDB's metadata is corrupt: the definition "
+            "has no name"
         )
     return text
 
@@ -420,6 +424,6 @@ def _number(value: bytes, meta_entry_name: bytes) -> int:
         return int(value)
     except ValueError:
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
-            f"the ID counter {value[:40]!a} is not a number"
+            f"schema {private(ascii(meta_entry_name))}: TiDB's metadata is corrupt: "
+            f"the ID counter {private(ascii(value[:40]))} is not a number"
         ) from None

@@ -19,6 +19,7 @@ from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, parse_written, part_of, table_prefix
+from bkctl.user_data import private
 
 _HANDLE_SIZE = 8
 _MAX_NAME = 64
@@ -73,7 +74,7 @@ class NamedKeys:
         if len(found) > 1:  # a.b.c is table b.c of a, or table c of a.b
             keys_with_table_ids = " or ".join(each.written for each in found)
             raise UsageError(
-                f"{text!a} is not a unique key, because it matches several tables; "
+                f"{private(ascii(text))} is not a unique key, because it matches several tables; "
                 f"write {keys_with_table_ids}"
             )
         for each in found or meanings:
@@ -81,8 +82,8 @@ class NamedKeys:
                 _check_row(text, each)
         if not found or found[0].raw_key is None:
             raise UsageError(
-                f"{text!a} is not a key of any known table; write a table as DATABASE.TABLE, or "
-                "its row with the ID 7 as DATABASE.TABLE_r7"
+                f"{private(ascii(text))} is not a key of any known table; write a table as "
+                "DATABASE.TABLE, or its row with the ID 7 as DATABASE.TABLE_r7"
             )
         return found[0].raw_key
 
@@ -160,8 +161,9 @@ def _span(text: str, meaning: _Meaning) -> tuple[bytes, bytes]:
     ids = sorted(table.physical_ids) if meaning.id == table.id else [meaning.id]
     if ids[-1] - ids[0] >= len(ids):
         raise UsageError(
-            f"{text!a} is not a single range of keys, because other data is stored between the "
-            f"table's partitions; take one of them, {_first_partition(table)!a} for example"
+            f"{private(ascii(text))} is not a single range of keys, because other data is stored "
+            "between the table's partitions; take one of them, "
+            f"{private(ascii(_first_partition(table)))} for example"
         )
     return table_prefix(ids[0]), table_prefix(ids[-1] + 1)
 
@@ -171,14 +173,16 @@ def _check_row(text: str, meaning: _Meaning) -> None:
     table, key = meaning.table, meaning.raw_key
     if meaning.id == table.id and table.partitions:
         raise UsageError(
-            f"{text!a} is not a valid row key, because the table's rows are in partitions; take "
-            f"one of them, {_first_partition(table) + meaning.rest!a} for example"
+            f"{private(ascii(text))} is not a valid row key, because the table's rows are in "
+            "partitions; take one of them, "
+            f"{private(ascii(_first_partition(table) + meaning.rest))} for example"
         )
     has_number = key is None or len(key) == RECORD_SIZE + _HANDLE_SIZE
     if has_number and table.document.get("is_common_handle"):
         raise UsageError(
-            f"{text!a} is not a valid row key, because the table's primary key is clustered and "
-            "not an integer; write the key as bkctl scan shows it, such as db.table_r_0161"
+            f"{private(ascii(text))} is not a valid row key, because the table's primary key is "
+            "clustered and not an integer; write the key as bkctl scan shows it, such as "
+            "db.table_r_0161"
         )
 
 

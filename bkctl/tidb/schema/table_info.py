@@ -16,6 +16,7 @@ from bkctl.tidb.schema.old_charsets import with_current_charsets
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 from bkctl.tidb.schema.table_info_header import PUBLIC as PUBLIC
 from bkctl.tidb.schema.table_info_header import Name as Name
+from bkctl.user_data import private
 
 NOT_NULL, PRIMARY, UNSIGNED, ZEROFILL = 1, 2, 32, 64
 AUTO_INCREMENT, NO_DEFAULT, ON_UPDATE_NOW = 512, 4096, 8192
@@ -324,7 +325,7 @@ def read_foreign_keys(table: TableInfo) -> list[ForeignKey]:
         found = msgspec.json.decode(table.stored, type=_ForeignKeys).fk_info
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
         raise CorruptionError(
-            f"table {table.full_name}: the table's metadata is not a valid TableInfo ({e})"
+            f"table {private(table.full_name)}: the table's metadata is not a valid TableInfo ({e})"
         ) from None
     return [each for each in found or () if each.state == PUBLIC]
 
@@ -344,7 +345,7 @@ def read_model(document: Document, table_name: str) -> Table:
     try:
         table = msgspec.convert(with_current_charsets(document), Table)
     except msgspec.ValidationError as e:
-        table_name_prefix = f"table {table_name}: " if table_name else ""
+        table_name_prefix = f"table {private(table_name)}: " if table_name else ""
         raise CorruptionError(
             f"{table_name_prefix}the table's metadata is not a valid TableInfo ({e})"
         ) from None

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct, field
 
 from bkctl.errors import CorruptionError
+from bkctl.user_data import private
 
 PUBLIC = 5
 """The schema state of an object that is not being added or dropped."""
@@ -123,12 +124,12 @@ def read_head(data: bytes, meta_entry_name: bytes) -> TableHead:
         head = _DECODER.decode(data)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: the definition is not a valid TableInfo ({e}); "
-            "it is corrupt or was written by a newer TiDB"
+            f"schema {private(ascii(meta_entry_name))}: the definition is not a valid TableInfo "
+            f"({e}); it is corrupt or was written by a newer TiDB"
         ) from None
     if not 0 < head.id < 1 << 63:
         raise CorruptionError(
-            f"schema {meta_entry_name!a}: TiDB's metadata is corrupt: "
+            f"schema {private(ascii(meta_entry_name))}: TiDB's metadata is corrupt: "
             "the definition has no valid ID"
         )
     return head
@@ -154,4 +155,4 @@ def read_loader(data: bytes) -> str:
 
 def describe_loading(table: str, loader: str) -> str:
     """Return the warning about a table for which `read_loader` has returned `loader`."""
-    return f"table {table}: {loader} had not finished loading it, so it may lack rows"
+    return f"table {private(table)}: {loader} had not finished loading it, so it may lack rows"

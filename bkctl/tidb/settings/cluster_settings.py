@@ -24,6 +24,7 @@ from bkctl.tidb.settings.placement_policies import PlacementPolicy
 from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tidb.settings.table_attributes import Attributes, read_attributes
 from bkctl.tidb.tablecodec import field_of, hash_range
+from bkctl.user_data import private
 
 _DECODE_ERRORS = (ValueError, msgspec.MsgspecError, RecursionError)
 
@@ -174,8 +175,8 @@ def _read_hash[Stored: (PlacementPolicy, ResourceGroup)](
             continue
         if unknown := sorted(_unknown_options(document, entry)):
             problems.append(
-                f"the {label} {entry.name.text} has options that bkctl does not know and does not "
-                f"restore to PD: {', '.join(unknown)}"
+                f"the {label} {private(entry.name.text)} has options that bkctl does not know and "
+                f"does not restore to PD: {', '.join(unknown)}"
             )
         yield entry
 
@@ -220,7 +221,7 @@ def _add_table(
             raise ValueError(table.problem)
         own = msgspec.json.decode(table.stored, type=_TableSettings)
     except _DECODE_ERRORS as e:
-        settings.problems.append(f"cannot read the settings of {table.full_name}: {e}")
+        settings.problems.append(f"cannot read the settings of {private(table.full_name)}: {e}")
         return
 
     if table.unfinished:

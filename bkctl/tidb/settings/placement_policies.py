@@ -17,6 +17,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Name
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.user_data import private
 
 _LEADER, _VOTER, _FOLLOWER, _LEARNER = "leader", "voter", "follower", "learner"
 _DEFAULT_FOLLOWERS = 2
@@ -184,7 +185,8 @@ def _region_rules(policy: PlacementPolicy) -> Iterator[Rule]:
         in_primary = replicas // 2 + 1
     else:
         raise UnsupportedPolicyError(
-            f"bkctl does not know the schedule {policy.schedule!r} in the policy's SCHEDULE option"
+            f"bkctl does not know the schedule {private(repr(policy.schedule))} in the policy's "
+            "SCHEDULE option"
         )
     regions.remove(primary)
     at_home = (LabelConstraint("region", "in", (primary,)),)
@@ -287,5 +289,6 @@ def _unquote(scalar: str) -> str:
 
 def _unsupported_syntax(constraint_text: str) -> UnsupportedPolicyError:
     return UnsupportedPolicyError(
-        f"bkctl does not support the syntax of {constraint_text!r} in the placement policy"
+        f"bkctl does not support the syntax of {private(repr(constraint_text))} in the placement "
+        "policy"
     )

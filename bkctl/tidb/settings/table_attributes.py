@@ -19,6 +19,7 @@ from msgspec import Struct, field, structs
 from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.schema.table_info_header import TableHead
 from bkctl.tidb.tablecodec import hash_range
+from bkctl.user_data import private
 
 _SET_ON_TABLE, _SET_ON_PARTITION, _EXCHANGE_PARTITION = 49, 50, 42
 _TRUNCATIONS = frozenset({11, 23})
@@ -81,7 +82,7 @@ def read_attributes(records: Records, report: Callable[[str], None]) -> dict[int
         if changes_ids:
             _follow_new_ids(found, job, job.binlog.table)
         elif not _apply_statement(found, job, job.binlog.table):
-            report(f"cannot determine the table attributes that {job.query!r} set")
+            report(f"cannot determine the table attributes that {private(repr(job.query))} set")
     return found
 
 

@@ -10,6 +10,7 @@ from msgspec import Raw, Struct
 
 from bkctl.tidb.schema.meta_reader import Needed, Records, SchemaReader, TableInfo
 from bkctl.tidb.settings.cluster_settings import alter_statements
+from bkctl.user_data import private
 
 _HAS_TTL = re.compile(rb'"ttl_info":\s*[^n\s]')
 
@@ -39,7 +40,7 @@ def read_ttl_tables(records: Records, warn: Callable[[str], None]) -> Iterator[T
             if _HAS_TTL.search(table.stored) and (found := _with_ttl(table)):
                 yield found
         except (ValueError, msgspec.MsgspecError, RecursionError) as e:
-            warn(f"cannot read the TTL of {table.full_name}: {e}")
+            warn(f"cannot read the TTL of {private(table.full_name)}: {e}")
 
 
 def _with_ttl(table: TableInfo) -> TtlTable | None:

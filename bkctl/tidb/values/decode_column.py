@@ -29,6 +29,7 @@ from bkctl.tidb.values.decimal_text import decimal_lines
 from bkctl.tidb.values.float_text import Reals, plain_texts, sql_texts
 from bkctl.tidb.values.int_text import digits, number_texts, with_signs
 from bkctl.tidb.values.json_text import json_text
+from bkctl.user_data import private
 
 TINY, SHORT, LONG, FLOAT, DOUBLE, TIMESTAMP, LONGLONG, INT24 = 1, 2, 3, 4, 5, 7, 8, 9
 DATE, TIME, DATETIME, YEAR, BIT = 10, 11, 12, 13, 16
@@ -187,8 +188,8 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
     if kind.kind in TEXTS:
         return values
     raise CorruptionError(
-        f"column {column.name.text!a} has the unknown type {kind.kind}, so bkctl cannot "
-        "decode its values"
+        f"column {private(ascii(column.name.text))} has the unknown type {kind.kind}, so bkctl "
+        "cannot decode its values"
     )
 
 

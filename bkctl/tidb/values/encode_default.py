@@ -25,6 +25,7 @@ from bkctl.tidb.schema.table_info import UNSIGNED, Column, FieldType, Table
 from bkctl.tidb.values import encode_value as stored_value
 from bkctl.tidb.values.encode_json import stored_json
 from bkctl.tidb.values.encode_value import StoredValue
+from bkctl.user_data import private
 
 _INTEGERS, _YEAR = frozenset({1, 2, 3, 8, 9}), 13
 _TEXTS = frozenset({15, 249, 250, 251, 252, 253, 254})
@@ -49,9 +50,9 @@ def stored_default(column: Column) -> StoredValue | None:
         return None if default is None else _encode(column.type, str(default))
     except (ValueError, ArithmeticError, LookupError, StopIteration, TypeError, struct.error):
         raise UsageError(
-            f"column {column.name.text!a} was added with the default {str(default)!a}, which "
-            "bkctl cannot write into the rows that are older than the column (those inserted "
-            "before the ADD COLUMN)"
+            f"column {private(ascii(column.name.text))} was added with the default "
+            f"{private(ascii(str(default)))}, which bkctl cannot write into the rows that are "
+            "older than the column (those inserted before the ADD COLUMN)"
         ) from None
 
 
@@ -83,9 +84,9 @@ def describe_read_time(table: Table, ts: int) -> Iterator[str]:
     for column, fixed in zip(table.columns, with_read_time(table, ts).columns, strict=True):
         if column != fixed:
             yield (
-                f"rows that are older than column {column.name.text!a} have "
-                f"{fixed.origin_default} (UTC) in it, because the column was added with the "
-                "current date or time as its default. TiDB stores no value for those rows and "
+                f"rows that are older than column {private(ascii(column.name.text))} have "
+                f"{private(fixed.origin_default)} (UTC) in it, because the column was added with "
+                "the current date or time as its default. TiDB stores no value for those rows and "
                 "shows the time of each query"
             )
 

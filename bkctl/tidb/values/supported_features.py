@@ -19,6 +19,7 @@ from bkctl.tidb.schema.meta_reader import Document, TableInfo
 from bkctl.tidb.schema.old_charsets import too_long_for_utf8mb4
 from bkctl.tidb.schema.table_info import Index, IndexColumn, Table, read_model
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
+from bkctl.user_data import private
 
 _HIDDEN_PREFIX = "_v$_"
 _UPGRADE_ADVICE = "use a newer bkctl, or restore the entire backup into an empty cluster"
@@ -157,11 +158,12 @@ def read_supported_model(info: TableInfo, read_document: Callable[[TableInfo], D
 def describe_omissions(document: Document) -> Iterator[str]:
     """Yield a note for each feature of a table that is lost when bkctl re-creates the table."""
     for index in _find_broken_indexes(read_model(document, "")):
-        yield f"index {index.name.text!a} is left out: it refers to a column that no longer exists"
+        shown = private(ascii(index.name.text))
+        yield f"index {shown} is left out: it refers to a column that no longer exists"
     for name in too_long_for_utf8mb4(document):
         yield (
-            f"column {name!a} is created as utf8, because it or its index is too long for "
-            "utf8mb4. Its values are kept, but it rejects new four-byte characters"
+            f"column {private(ascii(name))} is created as utf8, because it or its index is too "
+            "long for utf8mb4. Its values are kept, but it rejects new four-byte characters"
         )
     if _is_set(document.get("affinity")):
         yield "the AFFINITY option is not set on the re-created table"

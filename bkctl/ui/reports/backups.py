@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.codec.size import format_size
 from bkctl.codec.tso import compose, format_ts, physical_ms
-from bkctl.repository.backup_dir.report import KeyRange
+from bkctl.repository.backup_dir.report import KeyRange, Report
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.br_compat import describe_br_reader, is_own
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
 from bkctl.ui.reports.keyspaces import print_keyspaces
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
-from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
 from bkctl.ui.terminal.keys import describe_ends, name_keys, shorten_middle
-from bkctl.ui.terminal.printable import printable
-from bkctl.ui.terminal.redaction import names
 from bkctl.ui.terminal.rows import Row, print_rows
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.file_stats import FileTotals
@@ -125,8 +125,12 @@ def details_document(details: BackupDetails) -> dict[str, object]:
         if table
         else None,
         "tables": details.tables and details.tables.listed,
-        "report": report_document(details.report) if details.report else None,
+        "report": details.report and _stored_report(details.report),
     }
+
+
+def _stored_report(report: Report) -> dict[str, object]:
+    return report_document(replace(report, notes=tuple(map(private, report.notes))))
 
 
 def _totals_document(totals: FileTotals) -> dict[str, object]:
@@ -222,7 +226,7 @@ def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str,
     if facts.cluster_id or facts.store_id:
         yield "source", f"cluster {facts.cluster_id or '?'}, store {facts.store_id or 'several'}"
     if details.tables is not None:
-        yield "tables", printable(format_names(names(details.tables.listed)))
+        yield "tables", format_names(list(map(private, details.tables.listed)))
     if meta is not None and facts.kind == "incr":
         chain_names = " → ".join(backup.name for backup in details.chain)
         yield (
@@ -258,7 +262,7 @@ def _ranges(details: BackupDetails) -> Iterator[tuple[str, str]]:
         yield "range", format_key_range(details.summary.facts.window)
     facts = details.summary.facts
     if facts.br_tables is not None or facts.tables:
-        yield "scope", redaction.text(facts.scope.describe())
+        yield "scope", facts.scope.describe()
 
 
 def format_key_range(keys: KeyRange) -> str:

@@ -23,10 +23,10 @@ from bkctl.ui.reports.row_checks import (
     row_failures,
     row_finding_counts,
 )
-from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_names
 from bkctl.ui.terminal.keys import describe_ends
 from bkctl.ui.terminal.shell import shell_command
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis
@@ -308,7 +308,7 @@ def _print_ranges(
         page.line(f"  from {start} to {end}")
     _print_rest(page, len(joined))
     if affected.tables:
-        page.line(f"  tables: {format_names(redaction.names(affected.tables), _MOST_NAMES)}")
+        page.line(f"  tables: {format_names(list(map(private, affected.tables)), _MOST_NAMES)}")
     for line in row_lines(joined, known_tables()):
         page.line(f"  {line}")
     if affected.schemas and diagnosis.trial.names is not None:

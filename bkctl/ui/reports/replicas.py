@@ -12,6 +12,7 @@ from bkctl.ui.reports.lost_rows import known_tables, range_documents
 from bkctl.ui.terminal.human import format_count, format_names
 from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.redaction import key_in_hex
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.source.model.replica_check import (
@@ -96,7 +97,7 @@ def replica_lines(check: ReplicaCheck) -> Iterator[str]:
     for difference in check.differences[:_MOST_DIFFERENCES]:
         yield f"  {difference}"
         if tables := known_tables().of(difference.keys):
-            yield f"    tables: {format_names(list(tables), _MOST_NAMES)}"
+            yield f"    tables: {format_names(list(map(private, tables)), _MOST_NAMES)}"
         yield from (f"    {_describe_example(each)}" for each in difference.examples[:2])
     if (more := len(check.differences) - _MOST_DIFFERENCES) > 0:
         yield f"  and {more:,} more, which --json lists"
@@ -126,5 +127,5 @@ def _describe_version(version: StoredVersion, *, shows_value: bool) -> str:
     if version.commit_ts is None:
         return f"absent{lock}"
     if shows_value or not version.commit_ts:
-        return f"a value with checksum {version.checksum:016x}{lock}"
+        return f"a value with checksum {private(f'{version.checksum:016x}')}{lock}"
     return f"written at {format_ts(version.commit_ts)}{lock}"

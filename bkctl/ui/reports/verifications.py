@@ -20,6 +20,7 @@ from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.keys import describe_key, name_keys
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.redaction import key_in_hex
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.verify.against.difference_counts import Since
@@ -113,7 +114,7 @@ def _print_damage(page: Page, found: Verification) -> None:
     for damage in page.limited(found.damages, _MAX_SHOWN):
         page.line(f"  {name_keys(str(damage))}")
     for table in page.limited(found.damaged_tables, _MAX_SHOWN):
-        page.line(f"  affected table: {table}")
+        page.line(f"  affected table: {private(table)}")
     for line in row_lines(found.damaged_keys.ranges, known_tables()):
         page.line(f"  in a damaged file's key range: {line}")
     for line in damage_lines(found.lost, found.uncertain):

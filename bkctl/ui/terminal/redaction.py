@@ -16,7 +16,7 @@ from bkctl.user_data import HIDDEN, private, private_key, redacted, unmarked
 MARK = HIDDEN
 # A report's `digest` includes the first keys of a range's segments.
 _USER_FIELDS = frozenset(
-    {"start_key", "end_key", "key", "primary", "digest", "filter", "statement"}
+    {"start_key", "end_key", "key", "last_key", "primary", "digest", "filter", "statement"}
     | {"table", "tables", "database", "databases"}
 )
 _SECRET_FIELDS = _USER_FIELDS | {"crc64xor"}
