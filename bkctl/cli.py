@@ -11,6 +11,7 @@ import contextlib
 import errno
 import importlib
 import os
+import re
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -165,6 +166,8 @@ _MODULES = {
 
 WATCHED = frozenset({"copy", "doctor", "export", "merge", "prune", "restore", "status", "verify"})
 """The commands that get hooks and metrics from `bkctl.commands.runtime.command_reporting`."""
+# Typer quotes the words that it cannot place, which can be filter rules without their option.
+_EXTRA_ARGUMENTS = re.compile(r"(?s)^(Got unexpected extra argument\S* )(.*)")
 _KEY_OPTIONS = (
     *("--crypter.key", "--crypter.key-file"),
     *("--log.crypter.key", "--log.crypter.key-file", "--log.master-key"),
@@ -499,7 +502,7 @@ def error_boundary(
 def _exit_with_usage_error(error: Any, words: Sequence[str], *, is_json: bool) -> NoReturn:
     """Log a command-line usage error as one line, and exit with its exit code."""
     near, error.possibilities = getattr(error, "possibilities", None), None
-    plain = error.format_message()
+    plain = _EXTRA_ARGUMENTS.sub(lambda found: found[1] + private(found[2]), error.format_message())
     option = getattr(error, "option_name", "")
     message = with_br_hint(plain, words, option)
     if advice := REMOVED_OPTIONS.get(option.removeprefix("--")):
