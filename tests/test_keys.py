@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
+from bkctl.user_data import unmarked
 
 # Keys of one byte or none; what lies between two of them counts with the first.
 POINTS = [b"", *(bytes([i]) for i in range(8))]
@@ -58,4 +59,4 @@ def test_a_formatted_key_set_shows_the_first_ranges() -> None:
     assert str(ALL_KEYS) == "[, )"
     assert str(NO_KEYS) == ""
     many = KeySet.of(KeyRange(bytes([2 * i]), bytes([2 * i + 1])) for i in range(5))
-    assert str(many) == "[00, 01), [02, 03), [04, 05) and 2 more"
+    assert unmarked(str(many)) == "[00, 01), [02, 03), [04, 05) and 2 more"

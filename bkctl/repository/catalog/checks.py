@@ -41,6 +41,7 @@ from bkctl.storage.base import (
     read_many,
 )
 from bkctl.storage.stored import open_stored
+from bkctl.user_data import unmarked
 
 NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
 _FINDINGS, _VERIFIED = ".findings", ".verified"
@@ -314,7 +315,7 @@ def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:
     result = []
     for kind in FindingKind:
         own = [
-            replace(e, message=e.message[:_MAX_MESSAGE])
+            replace(e, message=unmarked(e.message)[:_MAX_MESSAGE])
             for e in distinct.values()
             if e.kind is kind
         ]

@@ -192,7 +192,7 @@ class TableInfo(Struct, frozen=True, dict=True):
     @property
     def physical_names(self) -> dict[int, str]:
         """A mapping from the table's ID and partition IDs to `db.table` or `db.table/partition`."""
-        parts = {each.id: f"{private(self.full_name)}/{each.name}" for each in self.partitions}
+        parts = {each.id: f"{self.full_name}/{each.name}" for each in self.partitions}
         return {self.id: self.full_name, **parts}
 
 

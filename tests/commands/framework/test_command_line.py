@@ -28,6 +28,7 @@ from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.process.files.access import private_files
 from bkctl.storage.url import parse_storage
 from bkctl.ui.terminal.shell import shell_command
+from bkctl.user_data import unmarked
 
 AWKWARD = "/it's a $(path); *"
 SECRETS = {"crypter_key", "log_crypter_key", "on_success", "on_failure"}
@@ -75,7 +76,7 @@ def samples(group: type[OptionGroup]) -> dict[str, object]:
 
 def parse(group: type[OptionGroup], command: str) -> tuple[Any, Any]:
     """Parse the bkctl command at the end of a text, and return its context and options."""
-    name, *arguments = shlex.split(command.partition("bkctl ")[2])
+    name, *arguments = shlex.split(unmarked(command).partition("bkctl ")[2])
     found = []
 
     def keep(options: OptionGroup) -> None:
@@ -107,7 +108,7 @@ def recorded(*arguments: str) -> tuple[str, ...]:
 def advice(arguments: tuple[str, ...], more: dict[str, object] | None = None) -> str:
     stored = SETTINGS | (more or {})
     settings = convert({**stored, "all": stored}, PartSettings)
-    return describe_run(NeededRun(4, None, settings, arguments), "local:///100%41", "n")
+    return unmarked(describe_run(NeededRun(4, None, settings, arguments), "local:///100%41", "n"))
 
 
 @pytest.mark.parametrize(

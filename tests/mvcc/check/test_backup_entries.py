@@ -19,6 +19,7 @@ from bkctl.mvcc.check.backup_entries import (
 )
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import versioned_key
+from bkctl.user_data import unmarked
 
 BOUNDS = EntryBounds(b"b", b"y", 10, 100)
 Record = tuple[bytes, bytes]
@@ -88,7 +89,7 @@ def test_write_and_default_cf_references_agree_only_for_equal_keys() -> None:
 def test_a_value_from_after_the_backup_is_refused() -> None:
     checker = DefaultChecker(BOUNDS)
     [problem] = checker.check(ByteStrings.of([versioned_key(b"k", 101)]), ByteStrings.of([b"v"]))
-    assert problem.what == (
+    assert unmarked(problem.what) == (
         "the record of key 6B is invalid: the default CF record has start_ts 101, after the "
         "backup timestamp 100"
     )

@@ -1,5 +1,7 @@
 """Tests how findings and passed checks are stored in a repository."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
@@ -15,8 +17,10 @@ from bkctl.repository.catalog.checks import (
 )
 from bkctl.storage.base import DeniedError, NoSpaceError
 from bkctl.storage.local import LocalStorage
+from bkctl.user_data import private
 from tests.support.repository.findings import ROWS, corrupt
 
+read_back = partial(private, has_keys=True)
 HASH = bytes(range(32))
 FULL, OTHER = backup_subject("my-full", HASH), backup_subject("other", bytes(32))
 
@@ -133,9 +137,9 @@ def test_too_many_findings_become_one_that_only_a_complete_check_clears(records,
     many = [corrupt(str(n), stores=(n % 2 + 1,)) for n in range(1, 32)]
     many.insert(0, replace(corrupt("first", level=level), message="x" * 600, found_at=3.0))
     records.update(FULL, many)
-    assert records.findings(FULL) == (replace(many[0], message="x" * 500), *many[1:])
+    assert records.findings(FULL) == (replace(many[0], message=read_back("x" * 500)), *many[1:])
     records.update(FULL, [ROWS, replace(many[1], keys=KeyRange(b"a", b"b"))])
-    summary = OpenFinding(FindingKind.FILES, f"{'x' * 500} (and 32 more findings)", 3.0)
+    summary = OpenFinding(FindingKind.FILES, read_back(f"{'x' * 500} (and 32 more findings)"), 3.0)
     summary = replace(summary, level="deep" if level == "deep" else "sha256", stores=(1, 2))
     assert records.findings(FULL) == (summary, ROWS)
 

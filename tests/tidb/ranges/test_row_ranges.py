@@ -10,6 +10,7 @@ import pytest
 
 from bkctl.tidb.ranges.row_ranges import Bound, RowFinder
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
+from bkctl.user_data import unmarked
 from tests.support.soak import rounds
 from tests.support.tidb.clustered_tables import (
     _PRIMARY,
@@ -57,7 +58,7 @@ def test_conditions_select_the_rows_of_the_keys(kind):
             selected = set() if each is None else select(database, each.where)
             assert selected >= expected, (start.hex(), end.hex(), each)
             assert selected == expected or not each.exact, (start.hex(), end.hex(), each)
-        assert all(str(each).isprintable() for each in found.values())
+        assert all(unmarked(str(each)).isprintable() for each in found.values())
         inexact += not all(each.exact for each in found.values())
     database.close()
     assert kind == "datetime" or inexact < count / 10
@@ -67,7 +68,7 @@ def test_composite_key_has_its_values_and_no_row_id():
     start, end = (row_key(7, b"\3" + number(a) + b"\3" + number(b)) for a, b in ((1, 5), (2, 9)))
     (found,) = finder(clustered("int")).rows(start + b"\0", end)
     assert found.start == Bound(("`a`", "`b`"), ("1", "5"), inclusive=False)
-    assert str(found) == (
+    assert unmarked(str(found)) == (
         "rows of `db`.`t` WHERE (`a` > 1 OR `a` = 1 AND `b` > 5) "
         "AND (`a` < 2 OR `a` = 2 AND `b` < 9)"
     )
@@ -83,7 +84,7 @@ def test_unsigned_handles_wrap_around():
 
 def test_partitions_and_hidden_row_ids():
     table = made.table_info(7, "a`b", pk_is_handle=False, partition=made.partitioned([8, 9]))
-    assert list(map(str, finder(table).rows(row_key(8, number(300)[:7]), b""))) == [
+    assert [unmarked(str(e)) for e in finder(table).rows(row_key(8, number(300)[:7]), b"")] == [
         "rows of `db`.`a``b` PARTITION (`P0`) WHERE _tidb_rowid >= 256",
         "all rows of `db`.`a``b` PARTITION (`P1`)",
     ]
@@ -92,7 +93,7 @@ def test_partitions_and_hidden_row_ids():
 def test_key_of_another_definition_shows_no_value():
     start, end = (row_key(7, b"\1" + eb(each)) for each in (b"x", b"y"))
     (found,) = finder(clustered("int")).rows(start, end)
-    assert (found.start, found.end, str(found)) == (None, None, "some rows of `db`.`t`")
+    assert (found.start, found.end, unmarked(str(found))) == (None, None, "some rows of `db`.`t`")
 
 
 def test_unreadable_definition_still_names_the_table():

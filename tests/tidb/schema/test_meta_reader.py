@@ -13,6 +13,7 @@ from bkctl.codec.cipher import random_cipher
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage
+from bkctl.user_data import private, unmarked
 from bkctl.verify.files.metadata import check_metadata
 from examples.tikv_store import TikvStore
 from tests.support.br.table_rules import TablesArchive
@@ -170,7 +171,7 @@ def test_incomplete_tables_are_omitted_from_backupmeta(tmp_path: Path) -> None:
         tmp_path / "store", tmp_path / "repo", name=NAME, end_ts=end_ts, end_key=cut + b"_r\x80"
     )
     assert report.notes == (
-        "br will not restore tables whose data is not fully in this backup: test.two",
+        f"br will not restore tables whose data is not fully in this backup: {private('test.two')}",
     )
     archive = TablesArchive.in_folder(tmp_path / "repo" / NAME)
     assert archive.problems() == []
@@ -195,7 +196,7 @@ def test_tables_with_skipped_corrupt_keys_are_omitted_from_backupmeta(
     source = structs.replace(asked.source, salvages=True)
     report = take_backup(structs.replace(asked, source=source), Quiet())
     assert [each.keys.start_key for each in report.lost] == [key]
-    assert note in report.notes[0]
+    assert note in unmarked(report.notes[0])
     assert TablesArchive.in_folder(tmp_path / "repo" / "n-partial").tables().keys() == tables
 
 

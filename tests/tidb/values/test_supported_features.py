@@ -13,6 +13,7 @@ from bkctl.tidb.values.supported_features import (
     describe_omissions,
     read_supported_model,
 )
+from bkctl.user_data import unmarked
 from tests.tidb.made import column, index, name_of, partitioned, sequence_info, table_info
 
 KEY = column(1, "id", 515, 8)
@@ -62,7 +63,7 @@ def test_an_index_on_a_missing_hidden_column_is_left_out(offset: int) -> None:
     indexes = [index(1, "e") | {"idx_cols": parts}, index(2, "kept")]
     assert [each.name.text for each in read(index_info=indexes).indexes] == ["kept"]
     (note,) = describe_omissions(table_info(7, "t", index_info=indexes))
-    assert note.startswith("index 'e' is left out")
+    assert unmarked(note).startswith("index 'e' is left out")
 
 
 def test_a_split_policy_is_accepted_and_reported_as_not_set() -> None:
