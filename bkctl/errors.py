@@ -183,6 +183,15 @@ class StoreReadError(ReadError):
     exit_code = 2
 
 
+class UnknownFormatError(ReadError):
+    """A backup has a newer format, or a layout that this release does not know."""
+
+    exit_code = 2
+    kind = "other"
+    cluster_id = start_ts = end_ts = 0
+    """What the header of its metadata says, where that is known."""
+
+
 class OutageError(ReadError):
     """A storage service has failed a request for as long as requests are retried."""
 

@@ -399,6 +399,10 @@ class Storage(ABC):
         """Return whether `folder` is a temporary directory that only appears to be stored here."""
         return False
 
+    def is_br_snapshot(self, folder: str) -> bool:
+        """Return whether `folder` shows a backup in br's repository layout, which is read-only."""
+        return False
+
     @abstractmethod
     def stat(self, name: str) -> ObjectInfo | None:
         """Return an object's size and modification time, or None if it does not exist."""

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError, missing_library
 from bkctl.storage.base import Storage, check_name
+from bkctl.storage.br_repository import SNAPSHOTS, BrRepositoryView, split_snapshot_path
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.metrics import Metrics, MetricsStorage
 from bkctl.storage.noop import NoopStorage
@@ -153,22 +154,31 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
     Raises UsageError if the cloud service's client libraries are not installed, and StorageError if
     the client cannot be created.
     """
-    storage = _open(spec)
+    place = spec.path or spec.prefix
+    if f"/{place}".endswith(f"/{SNAPSHOTS}"):
+        raise UsageError(
+            f"{spec.display} is inside a repository of br's layout; specify its root, "
+            f"{split_url(split_url(spec)[0])[0].display}"
+        )
+    root, only = split_url(spec) if split_snapshot_path(place) else (spec, "")
+    storage = open_backend(root)
     if metrics is not None:
         if isinstance(storage, RetryStorage):
             storage.on_retry = metrics.count_retry
         storage = MetricsStorage(storage, metrics)
+    storage = BrRepositoryView(storage, only, only and spec.display)
     if spec.overlay:
         folder = Path(spec.overlay)
-        holder = _open(spec.overlay_holder or StorageSpec("local", str(folder.parent)))
+        holder = open_backend(spec.overlay_holder or StorageSpec("local", str(folder.parent)))
         storage = OverlayStorage(storage, holder, folder.name, spec.overlay_cipher)
     storage.meta_cipher, storage.salvages_reports = spec.meta_cipher, spec.salvages_reports
     return storage
 
 
 def split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
-    """Return the parent of a storage's directory, and the directory's name."""
-    parent, name = posixpath.split((spec.path or spec.prefix).rstrip("/"))
+    """Return the repository that has a storage's directory, and the directory's name in it."""
+    place = (spec.path or spec.prefix).rstrip("/")
+    parent, name = split_snapshot_path(place) or posixpath.split(place)
     return replace(spec, path=parent) if spec.path else replace(spec, prefix=parent), name
 
 
@@ -217,7 +227,8 @@ def writer_bucket(spec: StorageSpec) -> TokenBucket | None:
     return TokenBucket(spec.rate_limit)
 
 
-def _open(spec: StorageSpec) -> Storage:
+def open_backend(spec: StorageSpec) -> Storage:
+    """Open a storage as it is, without metrics, overlays, keys or the view of br's layout."""
     if spec.scheme == "local":
         return LocalStorage(Path(spec.path))
     if spec.scheme == "noop":

@@ -48,6 +48,9 @@ class WrappedStorage(Storage):
     def is_overlay(self, folder: str) -> bool:
         return self._inner.is_overlay(folder)
 
+    def is_br_snapshot(self, folder: str) -> bool:
+        return self._inner.is_br_snapshot(folder)
+
     def stat(self, name: str) -> ObjectInfo | None:
         return self.call("stat", lambda: self._inner.stat(name))
 

@@ -9,7 +9,13 @@ from __future__ import annotations
 from enum import Enum, StrEnum, auto
 from typing import NamedTuple
 
-from bkctl.errors import BkctlError, DamagedBackupError, UsageError, WrongBackupError
+from bkctl.errors import (
+    BkctlError,
+    DamagedBackupError,
+    UnknownFormatError,
+    UsageError,
+    WrongBackupError,
+)
 
 
 class Level(Enum):
@@ -154,6 +160,12 @@ class Kind(Enum):
     )
 
     # Formats.
+    UNKNOWN_FORMAT = Rule(
+        Level.UNREADABLE,
+        "unknown_format",
+        "backup {backup} cannot be read: {reason}",
+        error=UnknownFormatError,
+    )
 
     # Log backups, and their comparison with a later backup.
 

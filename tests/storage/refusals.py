@@ -7,7 +7,7 @@ import pytest
 from bkctl.errors import StorageError
 from bkctl.storage.base import Storage, TransientError
 from bkctl.storage.retry import RetryStorage
-from bkctl.storage.url import open_storage, parse_storage
+from bkctl.storage.url import open_backend, parse_storage
 from tests.storage.servers import Clock
 
 SECRET = "HIDDEN"
@@ -15,7 +15,7 @@ SECRET = "HIDDEN"
 
 def retrying(url: str) -> tuple[Storage, Clock]:
     """Open a storage with retries, and return it with the fake clock that times its backoff."""
-    storage = open_storage(parse_storage(url))
+    storage = open_backend(parse_storage(url))
     assert isinstance(storage, RetryStorage)
     clock = Clock()
     storage.clock, storage.sleep = clock, clock.sleep

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from bkctl.errors import UsageError
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage
-from bkctl.storage.url import StorageSpec, open_storage, parse_storage
+from bkctl.storage.url import StorageSpec, open_backend, open_storage, parse_storage
 
 
 @pytest.mark.parametrize(
@@ -149,10 +149,10 @@ def test_any_text_is_parsed_or_refused_on_one_line(url: str) -> None:
 
 
 def test_local_and_noop_are_opened(tmp_path: Path) -> None:
-    storage = open_storage(parse_storage(str(tmp_path)))
+    storage = open_backend(parse_storage(str(tmp_path)))
     assert isinstance(storage, LocalStorage)
     assert storage.url == f"local://{tmp_path}"
-    assert isinstance(open_storage(parse_storage("noop://")), NoopStorage)
+    assert isinstance(open_backend(parse_storage("noop://")), NoopStorage)
 
 
 def test_a_backend_that_is_not_installed_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -177,7 +177,7 @@ def test_a_backend_is_found_by_its_module(monkeypatch: pytest.MonkeyPatch) -> No
     backend.open_storage = open_recorded  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "bkctl.storage.gcs.backend", backend)
     spec = parse_storage("gcs://bucket/p")
-    assert isinstance(open_storage(spec), NoopStorage)
+    assert isinstance(open_backend(spec), NoopStorage)
     assert opened == [spec]
 
 

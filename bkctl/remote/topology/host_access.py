@@ -29,7 +29,7 @@ from bkctl.storage.base import TransientError, UnavailableError
 from bkctl.storage.cloud.options import default_ca
 from bkctl.storage.on_host import OnHost
 from bkctl.storage.retry import RetryPolicy, RetryStorage
-from bkctl.storage.url import StorageSpec, load_backend, open_storage
+from bkctl.storage.url import StorageSpec, load_backend, open_backend
 
 _ATTEMPT_SECONDS = 10.0
 _START_SECONDS = 30.0
@@ -191,7 +191,7 @@ def _reach_patiently(spec: StorageSpec, start: float) -> tuple[_Reach, str]:
 def _reach(spec: StorageSpec) -> tuple[_Reach, str]:
     """Send one request to a bucket; return how far it got, and its error message."""
     try:
-        with open_storage(spec) as storage:
+        with open_backend(spec) as storage:
             if isinstance(storage, RetryStorage):
                 storage.policy = RetryPolicy(deadline=0, start_deadline=0)
             storage.stat(_OBJECT)

@@ -31,7 +31,7 @@ from bkctl.codec.iv import IV_SIZE, META_MARK
 from bkctl.codec.json_struct import decode, read_struct
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
-from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.errors import CorruptionError, StorageError, UnknownFormatError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.process import interrupts
 from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
@@ -579,6 +579,7 @@ class BackupDir:
         try:
             with (
                 open_stored(self._storage, name, MAX_META_BYTES) as stored,
+                self._telling_newer_from_corrupt(stored),
                 self._view(stored) as opened,
             ):
                 yield opened
@@ -589,6 +590,27 @@ class BackupDir:
                 missing_or_unfinished = "does not exist"
             raise UsageError(
                 f"{self.where} {missing_or_unfinished}; run bkctl list to see the backups"
+            ) from None
+
+    @contextmanager
+    def _telling_newer_from_corrupt(self, stored: StoredObject) -> Iterator[None]:
+        """Let the report decide whether a backupmeta that fails is too new or is corrupt."""
+        try:
+            yield
+        except (CorruptionError, UnknownFormatError) as e:
+            report = None
+            with suppress(CorruptionError):  # A later release's report raises UnknownFormatError.
+                report = self._read_plain_report(figures_only=True)
+            if isinstance(e, CorruptionError) or report is None or self._authenticated:
+                raise
+            name, recorded, found = META_NAME, report.backupmeta_sha256, stored.sha256()
+            if report.is_public and found == recorded:
+                with self.open_index(FILES_NAME) as files:
+                    name, recorded, found = FILES_NAME, report.files_sha256, files.sha256()
+            if found == recorded:
+                raise
+            raise CorruptionError(
+                f"{self.where}: {name}: the file's SHA-256 does not match {REPORT_NAME}"
             ) from None
 
     def _is_encrypted_by_br(self) -> bool:

@@ -25,7 +25,7 @@ from operator import eq
 import msgspec
 
 from bkctl.codec.stream import ReadAt
-from bkctl.errors import CorruptionError, ReadError
+from bkctl.errors import CorruptionError, UnknownFormatError
 from bkctl.user_data import unmarked_json
 
 FORMAT, _MIN_FORMAT = 10, 10
@@ -52,12 +52,6 @@ _LONG_LIST = re.compile(
     rb'^  "(?:covered|uncovered|gaps|lost|uncertain|keyspaces)": \[\n.*?\],\n(?=  )',
     re.DOTALL | re.MULTILINE,
 )
-
-
-class TooNewError(ReadError):
-    """A later release wrote the backup, in a format that this one must not interpret."""
-
-    kind = "other"
 
 
 class Seal(msgspec.Struct, frozen=True):
@@ -196,10 +190,10 @@ class ReportCheck:
             return end[1].decode() == self._hash.hexdigest()
         return not (self._has_head or self._min_format)
 
-    def refusal(self, where: str) -> CorruptionError | TooNewError:
+    def refusal(self, where: str) -> CorruptionError | UnknownFormatError:
         """Return the error for a file that is changed or too new."""
         if self.is_too_new and (self.is_unchanged or not _END.fullmatch(self._end)):
-            return TooNewError(
+            return UnknownFormatError(
                 f"{where}: the backup needs format {self._min_format}, but this bkctl "
                 f"knows only the formats up to {_known_format()}; use a newer bkctl"
             )

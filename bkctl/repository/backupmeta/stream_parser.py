@@ -7,11 +7,12 @@ cannot be cyclic or unbounded, and entries are not kept in memory.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Protocol
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, StorageError, UnknownFormatError
+from bkctl.repository.backupmeta.br_compat import backup_start_ts
 from bkctl.repository.backupmeta.proto_fields import iter_fields, parsed, take_entry
 from bkctl.repository.backupmeta.schema_message import SchemaEntry, read_entry
 from bkctl.storage.base import check_name
@@ -30,17 +31,24 @@ _MAX_NUMBER = 1 << 63
 _MAX_CF_LENGTH = 64
 _MAX_HEAD_BYTES = 1 << 20
 _SHA256_SIZE = _CONTENT_SIZE = 32
-# Field numbers of BackupMeta: header fields, nested messages, and skipped fields (DDL jobs and br's
-# restore notes). Then the field numbers of MetaFile.
+# Field numbers of BackupMeta: header fields, nested messages, and skipped fields (DDL jobs and the
+# ID map of `br restore point`). Then the field numbers of MetaFile.
 _HEAD_FIELDS = frozenset({1, 2, 5, 6, 8, 11, 12, 17, 18, 19, 20, 21, 23, 25, 26})
 _FILES, _SCHEMAS, _RAW_RANGES, _FILE_RANGES = 4, 7, 9, 24
 FILE_INDEX, SCHEMA_INDEX, RAW_RANGE_INDEX, DDL_INDEX = 13, 14, 15, 16
 _INDEXES = frozenset({FILE_INDEX, SCHEMA_INDEX, RAW_RANGE_INDEX, DDL_INDEX})
-_SKIPPED_FIELDS = frozenset({3, 10, 22})
+_SKIPPED_FIELDS = frozenset({3, 10, 22, 27})
+_LAST_FIELD = 27
 _NODE_OBJECTS, _NODE_FILES, _NODE_SCHEMAS, _NODE_RAW_RANGES, _NODE_DDLS = 1, 2, 3, 4, 5
 _NODE_FILE_RANGES = 6
 _UNOPENED = frozenset({SCHEMA_INDEX, DDL_INDEX})
-_LATEST_SCHEMA_VERSION = 1
+_LATEST_SCHEMA_VERSION = 2
+_NEEDS_NEWER = "use a newer bkctl, or restore it with br"
+_FILE_MODE = (
+    "this backup was taken in br's mode FILE, which copies a store's SST files as they are. bkctl "
+    "reads only backups in the mode SCAN, which contain scanned key-value pairs. Restore it with "
+    "the br that took it"
+)
 # The backupmeta of a backup that consists of volume snapshots is JSON.
 _VOLUME_SNAPSHOT_HEAD = b'{"cluster_info":'
 
@@ -86,18 +94,59 @@ def walk_meta(
 
     Format versions 0 and 1 are supported. `source` names the file in error messages. `open_object`
     opens the additional metadata files that backupmeta refers to, and its errors propagate. Raise
-    CorruptionError if the metadata is invalid.
+    CorruptionError if the metadata is invalid, and UnknownFormatError if it is of a newer program.
     """
     try:
         return _Walk(source, sink, open_object).run(stored)
-    except CorruptionError:
-        if stored.read_at(0, len(_VOLUME_SNAPSHOT_HEAD)) != _VOLUME_SNAPSHOT_HEAD:
+    except CorruptionError as e:
+        if stored.read_at(0, len(_VOLUME_SNAPSHOT_HEAD)) == _VOLUME_SNAPSHOT_HEAD:
+            raise UnknownFormatError(
+                f"{source}: br took this backup as volume snapshots (--type aws-ebs), and bkctl "
+                "reads only backups that consist of SST files. Restore it with br and TiDB Operator"
+            ) from None
+        # The versions follow the entries, which a newer format may fill in other ways.
+        head = _read_head(stored, source)
+        if not (head.br_version or head.cluster_version or head.backup_schema_version):
             raise
-        raise CorruptionError(
-            f"{source}: cannot read this backup: br took it as volume snapshots (--type aws-ebs), "
-            "and bkctl reads only backups that consist of SST files. Restore it with br and TiDB "
-            "Operator"
-        ) from None
+        if problem := _format_problem(head):
+            error = UnknownFormatError(f"{source}: {problem}")
+        elif isinstance(e, _ForeignError):
+            error = UnknownFormatError(str(e))
+        else:
+            raise
+        error.cluster_id, error.end_ts = head.cluster_id, head.end_version
+        error.start_ts = backup_start_ts(head)
+        raise error from None
+
+
+class _ForeignError(CorruptionError):
+    """Metadata has something unknown, which is corruption unless the header names a writer."""
+
+
+def _read_head(stored: StoredObject, source: str) -> backup_pb2.BackupMeta:
+    """Return the header fields of a backupmeta; they are empty unless it is a valid message."""
+    stream, head = stored.part(0, stored.size), bytearray()
+    with suppress(CorruptionError):
+        for field in iter_fields(stream, stored.size, source):
+            if field.number in _HEAD_FIELDS and len(head) + field.size <= _MAX_HEAD_BYTES:
+                head += field.encoded
+                head += stream.take(field.size)
+        return parsed(backup_pb2.BackupMeta, bytes(head), source)
+    return backup_pb2.BackupMeta()
+
+
+def _format_problem(head: backup_pb2.BackupMeta) -> str:
+    """Return why this release cannot read a backup with this header, or ""."""
+    if head.backup_schema_version > _LATEST_SCHEMA_VERSION:
+        return (
+            f"the backup needs br's schema version {head.backup_schema_version}, but this bkctl "
+            f"knows only the versions up to {_LATEST_SCHEMA_VERSION}; {_NEEDS_NEWER}"
+        )
+    if head.version not in _VERSIONS:
+        return f"version {head.version} of the format is unknown; {_NEEDS_NEWER}"
+    if head.api_version not in API_NAMES:
+        return f"unknown API version {head.api_version}; {_NEEDS_NEWER}"
+    return "" if head.mode == backup_pb2.SCAN else _FILE_MODE
 
 
 class _Walk:
@@ -137,51 +186,26 @@ class _Walk:
                 end = field.start + field.size
                 self._sink.add_schema(read_entry(stream, end, self._source))
             elif number == _FILE_RANGES:
-                raise self._file_mode_error()
+                raise _ForeignError(f"{self._source}: {_FILE_MODE}")
             elif number not in _SKIPPED_FIELDS:
-                raise self._unknown(number)
+                raise self._unknown(number, _LAST_FIELD)
         message = parsed(backup_pb2.BackupMeta, bytes(head), self._source)
-        self._check_head(message)
+        if problem := _format_problem(message):
+            raise _ForeignError(f"{self._source}: {problem}")
+        _check_number(message.backup_size, "backup size", self._source)
         for self._index, start, end in indexes:
             self._node(stored, start, end, self._source, 0)
         return message
 
-    def _check_head(self, message: backup_pb2.BackupMeta) -> None:
-        if message.version not in _VERSIONS:
-            raise CorruptionError(
-                f"{self._source}: version {message.version} of the format is unknown (bkctl "
-                "supports 0 and 1); the backup is corrupt or was written by a newer program. Use "
-                "a newer bkctl, or restore it with br"
+    def _unknown(self, number: int, last_known: int) -> CorruptionError:
+        if number > last_known:  # br concludes the same.
+            return _ForeignError(
+                f"{self._source}: unknown protobuf field {number}, which may describe data that "
+                f"this bkctl cannot read; {_NEEDS_NEWER}"
             )
-        if message.api_version not in API_NAMES:
-            raise CorruptionError(
-                f"{self._source}: unknown API version {message.api_version}; the backup is "
-                "corrupt or was written by a newer program. Use a newer bkctl, or restore it "
-                "with br"
-            )
-        if message.backup_schema_version > _LATEST_SCHEMA_VERSION:
-            raise CorruptionError(
-                f"{self._source}: cannot read the backup metadata: the backup requires support "
-                f"for schema version {message.backup_schema_version}, but bkctl supports only up "
-                f"to {_LATEST_SCHEMA_VERSION}; it was probably written by a newer br. Use a newer "
-                "bkctl, or restore it with br"
-            )
-        if message.mode != backup_pb2.SCAN:
-            raise self._file_mode_error()
-        _check_number(message.backup_size, "backup size", self._source)
-
-    def _file_mode_error(self) -> CorruptionError:
         return CorruptionError(
-            f"{self._source}: cannot read this backup: it was taken in br's mode FILE, which "
-            "copies a store's SST files as they are. bkctl reads only backups in the mode SCAN, "
-            "which contain scanned key-value pairs. Restore it with the br that took it"
-        )
-
-    def _unknown(self, number: int) -> CorruptionError:
-        return CorruptionError(
-            f"{self._source}: unknown protobuf field {number}: the metadata is encrypted, "
-            "corrupt, or from a newer program, and may describe data that bkctl cannot read. "
-            "Specify its key if it is encrypted; otherwise use another copy or a newer bkctl"
+            f"{self._source}: protobuf field {number} has the wrong type, so the metadata is "
+            "corrupt or encrypted; specify its key if it is encrypted, or use another copy"
         )
 
     def _node(self, stored: StoredObject, start: int, end: int, where: str, depth: int) -> None:
@@ -197,9 +221,9 @@ class _Walk:
             elif field.is_bytes and number == _NODE_SCHEMAS:
                 self._sink.add_schema(read_entry(stream, field.start + field.size, where))
             elif number == _NODE_FILE_RANGES:
-                raise self._file_mode_error()
+                raise _ForeignError(f"{self._source}: {_FILE_MODE}")
             elif number not in (_NODE_OBJECTS, _NODE_DDLS):
-                raise self._unknown(number)
+                raise self._unknown(number, _NODE_FILE_RANGES)
             has_objects |= field.is_bytes and number == _NODE_OBJECTS
         if not has_objects:
             return

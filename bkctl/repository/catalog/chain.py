@@ -13,12 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from difflib import get_close_matches
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import DamagedBackupError, ReadError, StorageError, UsageError
+from bkctl.errors import Advice, DamagedBackupError, ReadError, StorageError, UsageError
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.latest import (
@@ -32,6 +33,9 @@ from bkctl.repository.catalog.latest import (
 )
 from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.storage.base import DeniedError
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
@@ -272,6 +276,7 @@ class Chains:
         DeniedError or ReadError if one cannot be read.
         """
         if unreadable := self._unreadable.get(backup.name):
+            check_format(unreadable)
             raise (ReadError if unreadable.is_failing else DeniedError)(unreadable.remark)
         chain = list(self.ancestry(backup))[::-1]
         if backup.name in self._orphans:
@@ -317,6 +322,7 @@ class Chains:
     def find(self, name: str, *, store_id: int | None = None) -> BackupSummary:
         """Return the backup called `name`; raise an error if it is unfinished or unreadable."""
         backup = self.look_up(name, store_id=store_id)
+        check_format(backup)
         if backup.state is BackupState.UNREADABLE:
             raise StorageError(backup.remark)
         if backup.state is BackupState.UNFINISHED:
@@ -356,6 +362,8 @@ class Chains:
         for backup in self._failing(store_id):
             is_in_time = ts is None or (backup.facts.end_ts or 0) <= ts
             if is_in_time and not _is_superseded(backup, chosen):
+                purpose = f"It may be the newest. To use the backup {chosen.name} instead"
+                check_format(backup, Advice(purpose, {"name": chosen.name}))
                 raise ReadError(
                     f"backup {backup.name} may be the newest, but cannot be read: {backup.remark}. "
                     f"To use the backup {chosen.name} instead, specify its name"
@@ -377,13 +385,16 @@ class Chains:
                 for each in newest
             )
             if is_needed or not is_replaced:
+                check_format(backup)
                 raise ReadError(f"backup {self.access_problem(backup)}")
 
     def _failing(self, store_id: int | None) -> list[BackupSummary]:
         return [
             each
             for each in self._by_name.values()
-            if each.is_failing and (store_id is None or each.facts.store_id in (None, store_id))
+            if each.is_failing
+            and each.facts.mode != "log"
+            and (store_id is None or each.facts.store_id in (None, store_id))
         ]
 
     def _select(
@@ -429,6 +440,8 @@ class Chains:
                     f"{self._where}: the repository has no complete backup; to use the partial "
                     f"backup {partial[-1]}, specify it by name"
                 )
+            for backup in self._failing(store_id):
+                check_format(backup)
             for backup in self._by_name.values():
                 check_has_snapshot(self._where, backup)
                 if backup.state is BackupState.DAMAGED:
@@ -436,8 +449,11 @@ class Chains:
                         f"{self._where}: the repository has no complete backup; backup "
                         f"{backup.name} is corrupt"
                     )
+            remarks = (f"{e.name}: {e.remark}" for e in self._by_name.values() if e.remark)
+            hint = "".join(f" ({each})" for each in islice(remarks, 1))
             raise UsageError(
-                f"{self._where}: the repository has no complete backup; check the repository URL"
+                f"{self._where}: the repository has no complete backup{hint}; check the repository "
+                "URL"
             )
         return complete if store_id is None else self._of_store(complete, store_id)
 
@@ -479,12 +495,20 @@ class Chains:
         return newest
 
 
+def check_format(backup: BackupSummary, advice: Advice | None = None) -> None:
+    """Raise UnknownFormatError if this release does not know the format of `backup`."""
+    if backup.has_unknown_format:
+        values = {"backup": backup.name, "reason": backup.remark}
+        Verdict().check([Notice(Kind.UNKNOWN_FORMAT, values, advice=advice)])
+
+
 def check_has_snapshot(where: str, backup: BackupSummary) -> None:
     """Raise UsageError if a backup's data cannot be read as of a point in time.
 
     That is the case for a br log backup, which has only changes, and for a backup whose metadata
     cannot be decrypted.
     """
+    check_format(backup)
     if backup.state is BackupState.UNREADABLE:
         raise StorageError(backup.remark)
     if backup.state is BackupState.ENCRYPTED:

@@ -31,7 +31,7 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
-from bkctl.errors import CorruptionError, ReadError, StorageError, UsageError
+from bkctl.errors import CorruptionError, ReadError, StorageError, UnknownFormatError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
@@ -61,6 +61,7 @@ from bkctl.repository.catalog.meta_totals import MetaTotals
 from bkctl.repository.catalog.scope import HIDDEN, BackupScope
 from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import DeniedError, MissingTargetError, ObjectInfo, Storage
+from bkctl.storage.br_repository import is_br_repository
 from bkctl.storage.wrapping import WrappedStorage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL
 
@@ -88,7 +89,7 @@ class BackupState(StrEnum):
     ENCRYPTED = "encrypted"
     """br encrypted its metadata, and the key is missing or wrong."""
     UNREADABLE = "unreadable"
-    """The storage denies reading it, or cannot be reached."""
+    """The storage denies reading it or cannot be reached, or its format is unknown."""
     LOG = "log"
     """br's log backup, which belongs to no chain."""
 
@@ -285,6 +286,9 @@ class BackupSummary(Struct, frozen=True):
     - `fingerprint`: the key of the backup's cache entries, or empty if it is not cached.
     - `gap`: the keys that its chain has left out, if `RestoreChecks` has found any.
     - `is_failing`: whether it is unreadable because of an I/O error, and not by a refusal.
+    - `has_unknown_format`: whether it fails only because this release does not know its format.
+    - `is_in_br_layout`: whether it is a backup of `br backup --storage-layout repo`, or the root of
+      such a repository. Only br deletes these.
     - `is_brief`: whether backupmeta was not read, so that it may be corrupt, and `layout`,
       `least_br` and `api_version` are unknown.
     - `report_damage`: how the report of a complete backup is corrupt, or "".
@@ -306,6 +310,8 @@ class BackupSummary(Struct, frozen=True):
     fingerprint: bytes = b""
     gap: str = ""
     is_failing: bool = False
+    has_unknown_format: bool = False
+    is_in_br_layout: bool = False
     is_brief: bool = False
     report_damage: str = ""
     is_clone: bool = False
@@ -465,6 +471,7 @@ def summarize(
             summary = replace(summary, fingerprint=key)
         if fills_cache:
             cache.write_entry(storage, name, summary.fingerprint, summary)
+    summary = _with_br_layout(backup_dir, summary)
     if summary.state in (BackupState.UNFINISHED, BackupState.LOG):
         return summary
     if (facts := summary.facts).adopted or facts.series_peers:
@@ -700,6 +707,24 @@ def _summarize_log(
     except CorruptionError as e:
         remark = str(e)
     return BackupSummary(backup_dir.name, BackupState.LOG, remark, None, facts, created, marks)
+
+
+def _with_br_layout(backup_dir: BackupDir, summary: BackupSummary) -> BackupSummary:
+    """Mark a backup in br's repository layout, or the root of such a repository."""
+    storage, is_unfinished = backup_dir.storage, summary.state is BackupState.UNFINISHED
+    if storage.is_br_snapshot(summary.name):
+        remark = "br is writing or deleting this backup, or was interrupted"
+    elif (
+        is_unfinished
+        and summary.claim in (None, Claim())
+        and is_br_repository(storage, summary.name)
+    ):
+        remark = "a repository in br's layout; specify its own URL to use its backups"
+    else:
+        return summary
+    if is_unfinished:  # Without a claim, it is no leftover for `prune`.
+        summary = replace(summary, claim=None, remark=remark)
+    return replace(summary, is_in_br_layout=True)
 
 
 def _why_unfinished(
@@ -1012,6 +1037,10 @@ def summarize_unreadable(backup_dir: BackupDir, error: DeniedError | ReadError) 
     with unusable:
         report = backup_dir.read_report(figures_only=True)
     facts = _facts_from_run(report, claim)
+    if isinstance(error, UnknownFormatError) and not facts.mode:
+        mode = "txn" if error.end_ts else "log" if error.start_ts else ""
+        times = (error.start_ts, error.end_ts or None) if mode else (None, None)
+        facts = BackupFacts(mode, *times, cluster_id=error.cluster_id or None)
     if not facts.mode:
         with unusable:
             facts = _facts_from_meta(MetaTotals(backup_dir), None, None)
@@ -1029,4 +1058,6 @@ def summarize_unreadable(backup_dir: BackupDir, error: DeniedError | ReadError) 
         facts,
         created,
         is_failing=isinstance(error, ReadError),
+        has_unknown_format=isinstance(error, UnknownFormatError),
+        is_in_br_layout=backup_dir.storage.is_br_snapshot(backup_dir.name),
     )

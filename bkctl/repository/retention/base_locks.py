@@ -20,7 +20,7 @@ from bkctl.storage.base import Storage, map_concurrently
 
 # These are multiples of the retention period. The first leaves time to publish the new backup.
 _NEEDED, _EXTENDED = 1.05, 1.25
-_IMMUTABLE = re.compile(rf"(\d+/)?[^/]+\.sst|{META_NAME}\.[^/]+|{re.escape(REPORT_NAME)}")
+_IMMUTABLE = re.compile(rf"(\d+/|_data/.+/)?[^/]+\.sst|{META_NAME}\.[^/]+|{re.escape(REPORT_NAME)}")
 
 
 def retain_bases_of(storage: Storage, report: Report) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
-from bkctl.repository.catalog.chain import Chains
+from bkctl.repository.catalog.chain import Chains, check_format
 from bkctl.repository.catalog.clones import cloned_clusters
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, read_catalog
@@ -31,6 +31,7 @@ from bkctl.repository.retention.prune import (
     list_removal,
 )
 from bkctl.storage.base import Storage
+from bkctl.storage.br_repository import MANAGED_BY_BR
 
 _MAX_SHOWN = 4
 
@@ -88,6 +89,7 @@ def _check_name(catalog: Catalog, name: str) -> None:
             "Specify the backup by name"
         )
     backup = catalog.chains.look_up(name)
+    _check_deletable(catalog.url, backup)
     if (
         backup.state is BackupState.UNFINISHED
         and classify_unfinished(backup)[0] is DirectoryKind.OTHER
@@ -96,6 +98,12 @@ def _check_name(catalog: Catalog, name: str) -> None:
             f"{catalog.url}: cannot delete {name}: it is not a backup written by bkctl or br. "
             "Remove the directory manually"
         )
+
+
+def _check_deletable(url: str, backup: BackupSummary) -> None:
+    check_format(backup)
+    if backup.is_in_br_layout:
+        raise UsageError(f"{url}: cannot delete {backup.name}: {MANAGED_BY_BR}")
 
 
 def _check_pins(catalog: Catalog, names: Sequence[str]) -> None:
@@ -153,6 +161,7 @@ def _refusal(chains: Chains, dependents: Sequence[BackupSummary], names: Iterabl
 
 
 def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> PruneDecision:
+    _check_deletable(storage.url, backup)
     if backup.state is BackupState.UNREADABLE:
         raise StorageError(
             f"cannot delete backup {backup.name}, which may be pinned or needed: {backup.remark}"

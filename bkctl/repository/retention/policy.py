@@ -43,6 +43,7 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope, des
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupState, BackupSummary
+from bkctl.storage.br_repository import MANAGED_BY_BR
 
 _DAY = 86400
 _MAX_SECONDS = 1 << 36  # fits a TSO
@@ -368,6 +369,8 @@ def _why_not_judged(chains: Chains, backup: BackupSummary, store_id: int | None,
 
     An exempt backup is kept, and does not count towards the number of backups to keep.
     """
+    if backup.is_in_br_layout:
+        return MANAGED_BY_BR
     if why := why_not_restorable(chains, backup):
         return why
     if backup.facts.is_partial:
@@ -391,7 +394,10 @@ def possible_bases(chains: Chains) -> dict[str, str]:
 
 def _possible_bases_of(chains: Chains, unreadable: BackupSummary) -> Iterable[BackupSummary]:
     facts, base = unreadable.facts, chains.base_of(unreadable)
-    if base is not None:
+    if facts.mode == "log":
+        return ()
+    # Only its tables, which are unknown, show which backup br's incremental one continues.
+    if base is not None and (facts.base or not unreadable.has_unknown_format):
         return chains.ancestry(base)
     is_full = facts.start_ts == 0 if facts.mode else unreadable.name.endswith("Z-full")
     if is_full and not facts.base:

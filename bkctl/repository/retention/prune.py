@@ -43,6 +43,7 @@ from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import RetentionDecision, RetentionPolicy, judge
 from bkctl.storage.base import DeniedError, NoSpaceError, ObjectInfo, Storage, read_many
+from bkctl.storage.br_repository import MANAGED_BY_BR
 
 
 class DirectoryKind(StrEnum):
@@ -302,6 +303,8 @@ def _judge_with_checks(
 
 def check_is_repository(storage: Storage) -> None:
     """Raise UsageError if the storage URL is that of a single backup instead of a repository."""
+    if storage.is_br_snapshot(""):
+        raise UsageError(f"{storage.url}: cannot remove backups here: {MANAGED_BY_BR}")
     if storage.stat(META_NAME) is not None:
         raise UsageError(
             f"{storage.url}: cannot remove backups here: the URL is a single backup, not a "
@@ -314,16 +317,11 @@ def _decide(verdict: RetentionDecision, removal: BackupRemoval | None) -> PruneD
     if removal is not None and not verdict.is_kept:
         return removal.decide(backup, classify_finished(backup), "no rule keeps it")
     warning = verdict.warning
-    if backup.state is BackupState.ENCRYPTED:
+    if backup.state is BackupState.ENCRYPTED and not backup.is_in_br_layout:
         warning = f"backup {backup.name} cannot be pruned: it is {backup.remark}"
+    kind = classify_finished(backup)
     return PruneDecision(
-        backup,
-        classify_finished(backup),
-        True,
-        verdict.reasons,
-        facts.files,
-        facts.size,
-        warning=warning,
+        backup, kind, True, verdict.reasons, facts.files, facts.size, warning=warning
     )
 
 
@@ -380,7 +378,8 @@ def classify_unfinished(backup: BackupSummary) -> tuple[DirectoryKind, bool, str
     Return the kind of the directory, whether to keep it, and the reason.
     """
     if backup.claim is None:
-        return DirectoryKind.OTHER, True, "not a backup written by bkctl or br; never pruned"
+        why = backup.remark if backup.is_in_br_layout else "not a backup written by bkctl or br"
+        return DirectoryKind.OTHER, True, f"{why}; never pruned"
     if backup.claim.is_deleted:
         return DirectoryKind.HALF_DELETED, False, "its deletion was interrupted"
     return DirectoryKind.LEFTOVER, True, ""

@@ -204,14 +204,14 @@ def test_every_additional_metadata_file_is_verified(tables: Path, tmp_path: Path
 
 
 def refusal(archive: BrArchive) -> str:
-    """Assert that `list`, `verify` and `restore` find a backup corrupt; return verify's output."""
+    """Assert that `list`, `verify` and `restore` cannot read a backup; return verify's reason."""
     folder = archive.publish()
     listed = bkctl("list", "--storage", folder, "--json").document["backups"]
-    assert [backup["state"] for backup in listed] == ["damaged"]
+    assert [backup["state"] for backup in listed] == ["unreadable"]
     verified = bkctl("verify", "--storage", folder)
-    assert verified.code == 5
-    assert bkctl("restore", "--storage", folder, "--to", folder / "restored").code != 0
-    return verified.stdout
+    assert verified.code == 2
+    assert bkctl("restore", "--storage", folder, "--to", folder / "restored").code == 2
+    return verified.stderr
 
 
 def test_file_mode_backups_are_rejected_with_the_reason(tmp_path: Path) -> None:
@@ -228,14 +228,14 @@ def test_file_mode_backups_are_rejected_with_the_reason(tmp_path: Path) -> None:
 
 def test_metadata_of_a_newer_br_is_rejected_with_the_reason(tmp_path: Path) -> None:
     unknown = of_txn(tmp_path / "unknown")
-    unknown.meta.MergeFromString(b"\xda\x01\x01a")
-    assert "unknown protobuf field 27" in refusal(unknown)
+    unknown.meta.MergeFromString(b"\xe2\x01\x01a")
+    assert "unknown protobuf field 28" in refusal(unknown)
     node = of_tables(tmp_path / "node", indexed=True)
     node.meta.file_index.MergeFromString(b"\x3a\x01a")
     assert "unknown protobuf field 7" in refusal(node)
     later = of_txn(tmp_path / "later")
-    later.meta.backup_schema_version = 2
-    assert "schema version 2" in refusal(later)
+    later.meta.backup_schema_version = 3
+    assert "schema version 3" in refusal(later)
 
 
 def test_tables_are_known_by_their_names(tables: Path, tmp_path: Path) -> None:

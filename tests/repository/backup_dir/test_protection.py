@@ -93,7 +93,7 @@ def test_a_rewritten_report_is_valid_only_with_the_same_values(tmp_path, chain, 
         assert [bkctl(each, "first", *storage).code for each in ("scan", "verify")] == [5, 5]
     path.write_text(json.dumps(document | {"min_format": 12}, **style))
     done = bkctl("scan", "first", *storage)
-    assert (done.code, "use a newer bkctl" in done.stderr) == (1, True)
+    assert (done.code, "use a newer bkctl" in done.stderr) == (2, True)
 
 
 def test_the_report_of_a_night_without_changes_can_be_reformatted(tmp_path):
@@ -174,7 +174,7 @@ def test_a_backup_that_is_too_new_is_left_alone(tmp_path, monkeypatch, is_cached
         ("delete", "new"),
     ):
         done = bkctl(*words, "--storage", repository)
-        assert (done.code, "use a newer bkctl" in done.stderr) == (1, True), done.stderr
+        assert (done.code, "use a newer bkctl" in done.stderr) == (2, True), done.stderr
     done = stored.backup(repository, "next", "third", "--incremental")
     assert (done.code, "use a newer bkctl" in done.stderr) == (0, True)
     assert done.document["base"] != "new"

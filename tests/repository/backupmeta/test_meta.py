@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, StorageError, UnknownFormatError
 from bkctl.repository.backupmeta.meta import (
     BackupFile,
     BackupMeta,
@@ -296,11 +296,11 @@ def test_a_modified_backupmeta_parses_or_raises_a_corruption_error(
     node = data.draw(st.binary(max_size=50))
     try:
         decode_meta(bytes(encoded), "x", lambda name: node)
-    except CorruptionError as e:
+    except (CorruptionError, UnknownFormatError) as e:
         assert str(e).isprintable()  # noqa: PT017 - the change may also leave it readable
 
 
 def test_a_backup_of_volume_snapshots_is_refused_by_name() -> None:
     stored = b'{"cluster_info":{"cluster_version":"6.5.10","full_backup_type":"aws-ebs"}}'
-    with pytest.raises(CorruptionError, match="br took it as volume snapshots"):
+    with pytest.raises(UnknownFormatError, match="br took this backup as volume snapshots"):
         decode_meta(stored, "backupmeta")

@@ -171,7 +171,7 @@ def run(
     with FaultProxy(endpoint, sessions=sessions, checks=checks).running() as proxy:
         url = url_of(kind, proxy.endpoint, prefix, f"&timeout={timeout}&chunk-size={chunk}")
         with open_storage(parse_storage(url), metrics) as storage:
-            inner = getattr(storage, "_inner")  # noqa: B009
+            inner = getattr(storage, "_inner")._inner  # noqa: B009
             assert isinstance(inner, RetryStorage)
             clock = Clock()
             inner.clock, inner.sleep = clock, clock.sleep
