@@ -12,6 +12,7 @@ from typing import NamedTuple
 from bkctl.errors import (
     BkctlError,
     DamagedBackupError,
+    RangesFailedError,
     UnknownFormatError,
     UsageError,
     WrongBackupError,
@@ -170,6 +171,43 @@ class Kind(Enum):
     # Log backups, and their comparison with a later backup.
 
     # Histories and undo.
+    STORES_WITHOUT_QUORUM = Rule(
+        Level.NO_QUORUM,
+        "note",
+        "some Regions have no Raft quorum (a majority of voters), so acknowledged writes may be "
+        "missing; add the other stores if you have them",
+    )
+    NO_SAFE_POINT = Rule(
+        Level.SUSPECTED,
+        "note",
+        "the stores record no GC safe point and lack some Regions, so it is unknown whether GC "
+        "has removed changes; add the other stores, --gc-safe-point or --pd",
+    )
+    NO_RECOVERY_POINT = Rule(
+        Level.SUSPECTED,
+        "note",
+        "backup {backup} ({ts:ts}) may lack writes of any age; select another backup with "
+        "--start-ts or --end-ts",
+    )
+    UNKNOWN_DDL = Rule(
+        Level.SUSPECTED,
+        "note",
+        "some of TiDB's schemas cannot be read, so the undo may use outdated table definitions",
+    )
+    CHANGES_UNSEEN = Rule(
+        Level.LEFT_OUT, "gaps", "table {table:private}: {problem}, because {reason:private}"
+    )
+    CHANGES_UNREADABLE = Rule(Level.LEFT_OUT, "lost", "changes may be missing or wrong in {keys}")
+
+    # Exports.
+    NOT_IN_BACKUP = Rule(Level.WRONG, "gaps", "{what} in backup {backup}", Flag.ALLOW_GAPS)
+    NOT_IN_STORES = Rule(
+        Level.WRONG,
+        "gaps",
+        "{what} are not in the specified stores: {reason}",
+        Flag.ALLOW_GAPS,
+        RangesFailedError,
+    )
 
     # Restores.
 
