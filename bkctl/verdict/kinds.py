@@ -169,6 +169,16 @@ class Kind(Enum):
     )
 
     # Log backups, and their comparison with a later backup.
+    LOG_GAP = Rule(Level.WRONG, "gaps", "{reason}", Flag.ALLOW_GAPS)
+    LOG_UNOBSERVED = Rule(Level.SUSPECTED, "gaps", "{reason}", Flag.ALLOW_GAPS)
+    LOG_SIGN = Rule(
+        Level.SUSPECTED,
+        "incomplete",
+        "{sign}. If no file was deleted, take a backup now; bkctl checks the log against it once "
+        "the log has reached its time",
+        Flag.ALLOW_GAPS,
+    )
+    LOG_INCOMPLETE = Rule(Level.LEFT_OUT, "incomplete", "{reason}")
 
     # Histories and undo.
     STORES_WITHOUT_QUORUM = Rule(
