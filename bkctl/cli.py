@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 from typer.core import TyperCommand, TyperGroup
@@ -398,7 +398,7 @@ def _reporting_refusal(ctx: Any) -> Iterator[None]:
         early, report = ctx.meta.get(_EARLY, (None, None))
         if report is WATCHDOG.report and not hasattr(e, "option_name"):
             is_parsing = isinstance(e, typer.TyperException)
-            early().report_refusal(UsageError(cast("Any", e).format_message()) if is_parsing else e)
+            early().report_refusal(UsageError(_usage_message(e)) if is_parsing else e)
         raise
 
 
@@ -499,10 +499,14 @@ def error_boundary(
         raise typer.Exit(1) from None
 
 
+def _usage_message(error: Any) -> str:
+    return _EXTRA_ARGUMENTS.sub(lambda found: found[1] + private(found[2]), error.format_message())
+
+
 def _exit_with_usage_error(error: Any, words: Sequence[str], *, is_json: bool) -> NoReturn:
     """Log a command-line usage error as one line, and exit with its exit code."""
     near, error.possibilities = getattr(error, "possibilities", None), None
-    plain = _EXTRA_ARGUMENTS.sub(lambda found: found[1] + private(found[2]), error.format_message())
+    plain = _usage_message(error)
     option = getattr(error, "option_name", "")
     message = with_br_hint(plain, words, option)
     if advice := REMOVED_OPTIONS.get(option.removeprefix("--")):

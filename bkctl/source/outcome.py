@@ -19,6 +19,7 @@ from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError, Report
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes, unmapped_minority
 from bkctl.source.results import RunResult
+from bkctl.user_data import unmarked
 from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
@@ -157,7 +158,7 @@ def uncovered_to_errors(uncovered: Iterable[UncoveredKeys]) -> tuple[RangeError,
             each.region_id,
             each.keys.start_key,
             each.keys.end_key,
-            NOT_LEADER if each.reason.startswith(_ELSEWHERE) else REGION_NOT_FOUND,
+            NOT_LEADER if unmarked(each.reason).startswith(_ELSEWHERE) else REGION_NOT_FOUND,
             f"not covered: {each.reason}",
         )
         for each in uncovered

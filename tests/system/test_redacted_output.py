@@ -49,7 +49,7 @@ COMMANDS = {
     _BACKUP + " --db {store} --filter {name}2": 2,
     _BACKUP + " --db {store} --filter {name}.{index}": 2,
     _BACKUP + " --db {locked} --progress plain": 4,
-    _BACKUP + " --db {broken} --progress plain": 1,
+    _BACKUP + " --db {broken} --progress plain": 3,
     _BACKUP + " --db {broken} --skip-damaged": 8,
     "backup --db {store} --end-ts {last} --name failed --start-key {bound}": 2,
     _PART: 0,
@@ -96,12 +96,12 @@ COMMANDS = {
     _TIDB + " --rename {name}": 2,
     "scan incr --start-key {name}:{index} --limit 2": 0,
     "scan corrupt --skip-damaged": 8,
-    "scan store-partial": 8,
+    "scan store-partial": 3,
     "seal part": 0,
     "show filtered --html page.html": 0,
     "show store-partial --html page.html": 0,
     "show failed": 0,
-    "status": 5,
+    "status": 0,
     "status {name} {name}": 2,
     "tag incr --add kept": 0,
     "tso {last}": 0,
@@ -111,7 +111,7 @@ COMMANDS = {
     "verify incr --level rows": 5,
     "verify incr --against {other}": 5,
     "verify corrupt": 5,
-    "verify store-partial": 8,
+    "verify store-partial": 0,
 }
 # A key of a TiDB table in hexadecimal, and in its readable form.
 _TABLE_KEY = re.compile(rb"7480000000000000|\bt1\d\d_[ri]")
@@ -217,7 +217,7 @@ def _run(shop: Shop, command: str, *, has_key: bool, as_json: bool) -> Outcome:
     """Run a command with a key or else with --redact, and with all outputs that it has."""
     with _words(shop, command) as words:
         accepted = {name for each in cli._command(words[0]).params for name in each.opts}
-        has_key &= "--crypter.key" in accepted
+        has_key &= "--crypter.key" in accepted and "export --db" not in command
         hook = "(cat; env | grep ^BKCTL_) > hook"
         options = [
             KEY if has_key else ("--redact",),

@@ -14,12 +14,12 @@ from bkctl.storage.local import LocalStorage
 from bkctl.verify.level import Level
 from bkctl.verify.records import record_backup, record_comparisons
 from bkctl.verify.result import PartRead, Verification
-from tests.support.repository.findings import ROWS, corrupt
+from tests.support.repository.findings import ROWS, corrupt, read_back
 from tests.support.repository.schedules import backup
 
 FULL = backup("full", None, 1, sha256=bytes(32))
-STORE = OpenFinding(FindingKind.STORE, "keys differ")
-LOG = OpenFinding(FindingKind.LOG, "the log differs")
+STORE = OpenFinding(FindingKind.STORE, read_back("keys differ"))
+LOG = OpenFinding(FindingKind.LOG, read_back("the log differs"))
 
 
 @pytest.fixture
@@ -68,16 +68,15 @@ def test_corrupt_files_replace_the_earlier_findings_about_files(records):
 @pytest.mark.parametrize(("count", "level"), [(0, "rows"), (1200, "deep")])
 def test_a_check_of_the_rows_replaces_only_its_own_finding(records, count, level):
     message = "rows, indexes or ID counters are inconsistent (findings: 1,200)"
-    own = [OpenFinding(FindingKind.ROWS, message, 99.0)] * bool(count)
+    own = [OpenFinding(FindingKind.ROWS, read_back(message), 99.0)] * bool(count)
     found = result(Level.ROWS, rows=SimpleNamespace(findings=count))
     assert after(records, [ROWS, STORE], found) == ([*own, STORE], {level: 99.0})
 
 
 @pytest.mark.parametrize("count", [0, 3])
 def test_a_comparison_with_the_stores_replaces_only_its_own_finding(records, count):
-    own = [OpenFinding(FindingKind.STORE, "it differs from the stores (keys: 3)", 99.0)] * bool(
-        count
-    )
+    message = read_back("it differs from the stores (keys: 3)")
+    own = [OpenFinding(FindingKind.STORE, message, 99.0)] * bool(count)
     found = result(differences=SimpleNamespace(total=count, since=None, keys=NO_KEYS))
     assert after(records, [ROWS, STORE], found) == ([ROWS, *own], {"sha256": 99.0})
 
@@ -122,4 +121,6 @@ def test_a_comparison_with_a_log_is_recorded_under_the_later_backup(
     )
     record_comparisons(records, Catalog.of("", [known]), result(log_comparisons=(compared,)))
     left = [each for own in records.all_findings().values() for each in own]
-    assert [(each.kind, each.message) for each in left] == [(LOG.kind, e) for e in expected]
+    assert [(each.kind, each.message) for each in left] == [
+        (LOG.kind, read_back(e)) for e in expected
+    ]

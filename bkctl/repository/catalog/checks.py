@@ -300,7 +300,7 @@ def _backup_name(record: str) -> str:
 
 def _without_data(finding: OpenFinding) -> OpenFinding:
     """Remove the keys, and any description of a file's damage, which can quote decrypted bytes."""
-    message = finding.message
+    message = unmarked(finding.message)
     if finding.kind is FindingKind.FILES and not _FIXED_TEXT.fullmatch(message):
         message = f"{finding.file or 'a file'}: is corrupt or missing"
     return replace(finding, message=message, keys=_ALL_KEYS)

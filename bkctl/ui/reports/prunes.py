@@ -14,6 +14,7 @@ from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page
 from bkctl.ui.terminal.redaction import key_in_hex
+from bkctl.user_data import private
 
 _BACKUPS = (DirectoryKind.BACKUP, DirectoryKind.DAMAGED)
 _RUNS = (DirectoryKind.LEFTOVER, DirectoryKind.HALF_DELETED)
@@ -152,7 +153,7 @@ def _title(group: RetentionGroup) -> str:
         start, end = key_in_hex(window.start_key), key_in_hex(window.end_key)
         keys = f", keys {start or '(start)'} to {end or '(end)'}"
     cf = f" ({group.cf})" if group.cf else ""
-    tables = redaction.text(f", tables that fit {group.tables}") if group.tables else ""
+    tables = redaction.text(f", tables that fit {private(group.tables)}") if group.tables else ""
     return f"{group.mode or 'unknown'}{cf} backups of {whose}{keys}{tables}"
 
 

@@ -10,8 +10,8 @@ from bkctl.errors import CorruptionError
 from bkctl.regions.region_map import SkippedRegion
 from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError, Report
 from bkctl.repository.backup_dir.report_throughput import Pace, RangeTimings, SlowRange
-from bkctl.user_data import private
 from tests.support.plain_readers import decode_report
+from tests.support.repository.findings import read_back
 from tests.support.soak import rounds
 from tests.support.stored_report import report_fields
 
@@ -38,7 +38,7 @@ REPORTS = st.builds(
     crc64xor=U64,
     size=U64,
     seconds=st.floats(0, 1e9),
-    errors=st.lists(st.builds(RangeError, U64, KEY, KEY, LINE, LINE)).map(tuple),
+    errors=st.lists(st.builds(RangeError, U64, KEY, KEY, LINE, LINE.map(read_back))).map(tuple),
     skipped=st.lists(st.builds(SkippedRegion, U64, LINE)).map(tuple),
     gaps=st.lists(st.builds(KeyRange, KEY, KEY)).map(tuple),
     storage=LINE,
@@ -63,7 +63,7 @@ REPORT = Report(
     crc64xor=0xAB,
     size=9,
     seconds=1.5,
-    errors=(RangeError(2, b"\xab", b"", "key_is_locked", private("key is locked", has_keys=True)),),
+    errors=(RangeError(2, b"\xab", b"", "key_is_locked", read_back("key is locked")),),
     skipped=(SkippedRegion(8, "leader is on store 4"),),
     gaps=(KeyRange(b"a", b"z"),),
     storage="local:///x",
@@ -94,7 +94,7 @@ def test_the_document_has_the_promised_fields() -> None:
                 "start_key": "AB",
                 "end_key": "",
                 "kind": "key_is_locked",
-                "message": REPORT.errors[0].message,
+                "message": "key is locked",
             }
         ],
         "skipped": [{"region_id": 8, "reason": "leader is on store 4"}],

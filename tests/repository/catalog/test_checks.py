@@ -1,7 +1,5 @@
 """Tests how findings and passed checks are stored in a repository."""
 
-from functools import partial
-
 import pytest
 from msgspec.structs import replace
 
@@ -17,10 +15,8 @@ from bkctl.repository.catalog.checks import (
 )
 from bkctl.storage.base import DeniedError, NoSpaceError
 from bkctl.storage.local import LocalStorage
-from bkctl.user_data import private
-from tests.support.repository.findings import ROWS, corrupt
+from tests.support.repository.findings import ROWS, corrupt, read_back
 
-read_back = partial(private, has_keys=True)
 HASH = bytes(range(32))
 FULL, OTHER = backup_subject("my-full", HASH), backup_subject("other", bytes(32))
 

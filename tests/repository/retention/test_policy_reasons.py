@@ -116,7 +116,10 @@ def test_dependents_and_the_storage_keep_a_backup():
 
 @pytest.mark.parametrize(
     ("facts", "problem"),
-    [({"findings": (corrupt("a"),)}, "3 is corrupt: a is corrupt"), ({"gap": "a gap"}, "a gap")],
+    [
+        ({"findings": (corrupt("a"),)}, f"3 is corrupt: {corrupt('a').message}"),
+        ({"gap": "a gap"}, "a gap"),
+    ],
 )
 def test_an_intact_backup_is_kept_beside_a_newer_one_that_does_not_restore(facts, problem):
     warning = f"the newest backup cannot be restored, because {problem}. Take a new backup"

@@ -83,7 +83,7 @@ def test_a_finding_keeps_the_intact_backup_and_warns(storage, tmp_path):
     CheckRecords(storage).update(subject_of(storage, "full2"), [corrupt("a")])
     oldest, old, new = decisions(storage).values()
     assert (oldest.is_kept, old.reasons) == (False, ("last 1 of 1, of the intact backups",))
-    assert new.reasons == ("last 1 of 1", "full2 is corrupt: a is corrupt")
+    assert new.reasons == ("last 1 of 1", f"full2 is corrupt: {corrupt('a').message}")
     assert "cannot be restored" in new.warning
 
 

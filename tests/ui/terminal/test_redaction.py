@@ -1,10 +1,13 @@
 from __future__ import annotations
 
+import ast
 import json
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from bkctl import user_data
 from bkctl.codec.json_struct import Sentence, decode, encode
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
@@ -25,6 +28,20 @@ def _redacting() -> Iterator[None]:
     redaction.use(True)
     yield
     redaction.use(False)
+
+
+def test_no_message_has_an_unmarked_key() -> None:
+    unmarked_keys = [
+        f"{path}:{node.lineno}"
+        for path in Path(user_data.__file__).parent.rglob("*.py")
+        # That module formats the text that `describe_key` marks.
+        if ".hex().upper()" in (source := path.read_text()) and not path.match("terminal/keys.py")
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.FormattedValue)
+        and ".hex().upper()" in (value := ast.unparse(node.value))
+        and not value.startswith("private(")
+    ]
+    assert unmarked_keys == []
 
 
 @pytest.mark.parametrize("key", [KEY, KEY * 50])
