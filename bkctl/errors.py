@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
+BACKUP_ARGUMENT = "[NAME]"
+"""In the values of an `Advice`, the backup to read instead of that of `latest` or --at."""
+
+
 class Advice(NamedTuple):
     """A command for the user to run, which the command line prints as "`purpose`, run: ...".
 

@@ -15,12 +15,12 @@ HELP = """\
 Shows each backup's state, age, time range, the br command that can read it (br restore txn, raw or
 full; none for an older layout), stored size, and number of files and records. Incremental backups
 are listed below their base. The state is complete, unfinished (with the run that started it),
-damaged (the backup metadata is corrupt) or unreadable (the storage denies access or does not
-answer), with the reason. To check the files themselves, use bkctl verify. If the repository has
-backups of several stores, their IDs are shown; --store-id lists one store's backups. Backups that
-br took are shown with their databases; if br encrypted them, specify the key. A br log backup is
-shown with the time range that it can restore. If the URL points to a single backup, as br writes
-it, that backup is listed.
+damaged (the backup metadata is corrupt) or unreadable (its format is too new, or the storage denies
+access or does not answer), with the reason. To check the files themselves, use bkctl verify. If the
+repository has backups of several stores, their IDs are shown; --store-id lists one store's backups.
+Backups that br took are shown with their databases; if br encrypted them, specify the key. A br log
+backup is shown with the time range that it can restore. If the URL points to a single backup, as br
+writes it, that backup is listed. In br's repository layout, a backup's name is its ID.
 
 \b
 Example:

@@ -28,8 +28,8 @@ Example:
   bkctl show latest --storage local:///backups --html latest.html
 
 \b
-Exit codes: 0 success; 1 failure; 2 no such backup, or invalid option;
-129/130/143 interrupted.
+Exit codes: 0 success; 1 failure; 2 no such backup, its format is too new, or
+invalid option; 129/130/143 interrupted.
 """
 
 Name = Annotated[

@@ -42,7 +42,8 @@ Example:
   bkctl status --storage s3://backups/prod --log s3://log --max-age 26h --warnings-only
 
 \b
-Exit codes: 0 the newest backups can be restored; 1 failure; 2 invalid option;
+Exit codes: 0 the newest backups can be restored; 1 failure; 2 invalid option, or
+the newest backup or the log has a format that is too new;
 5 the newest backup of a chain or the log is corrupt, is incomplete or has an
 open finding, the key is wrong, or latest is ambiguous; 9 there is no backup, one
 is not known to be within --max-age, or the log has stopped or continues no

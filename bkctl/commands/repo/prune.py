@@ -32,8 +32,8 @@ as usual, but takes no place from an intact one.
 
 A backup that br took is removed only in favor of backups that have all of its tables, unless a DDL
 job shows that the missing tables were dropped. Only br's incremental backups and those of the
-entire cluster contain DDL jobs; without them, add --assume-dropped. A br log backup is never
-pruned.
+entire cluster contain DDL jobs; without them, add --assume-dropped. A br log backup, a backup
+in br's repository layout, and one whose format is too new are never pruned.
 
 A failed or killed run can be resumed, so its files are kept until they have been unchanged for
 --leftovers-after. Files that neither bkctl nor br wrote are never touched.

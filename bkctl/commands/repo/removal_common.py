@@ -48,7 +48,7 @@ def remove(
     """
     from bkctl.repository.locking.liveness import await_turn
     from bkctl.repository.locking.lock import repository_lock
-    from bkctl.repository.retention.prune import execute_plan
+    from bkctl.repository.retention.prune import check_is_repository, execute_plan
     from bkctl.ui.reports import prunes
     from bkctl.ui.terminal import output
 
@@ -69,6 +69,8 @@ def remove(
         return
     removed: list[str] = []
     storage.list_folders()  # fail on a mistyped path before the lock creates it
+    if storage.is_br_snapshot(""):  # It takes no lock.
+        check_is_repository(storage)
     with ExitStack() as stack:
         while True:
             try:

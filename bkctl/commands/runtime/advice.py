@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, get_args
 
 from bkctl.commands.framework.command_line import arguments_of, positionals_of
 from bkctl.commands.framework.config_file import is_typed, typed_config
 from bkctl.commands.runtime.remedies import PARAMS
-from bkctl.errors import Advice, BkctlError
+from bkctl.errors import BACKUP_ARGUMENT, Advice, BkctlError
+from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui.terminal.shell import shell_command
 
 
@@ -46,6 +47,7 @@ def advised_command(ctx: Any, advice: Advice) -> str | None:
     name, group = advice.command or ctx.info_name, ctx.parent
     declared = inspect.signature(group.command.get_command(group, name).callback).parameters
     typed = {each: value for each, value in ctx.meta[PARAMS].items() if is_typed(ctx, each)}
+    advice = _with_backup_argument(advice, declared.values(), typed)
     values = typed | {
         each: [*dict.fromkeys([*(typed.get(each) or ()), *value])] if type(value) is list else value
         for each, value in advice.values.items()
@@ -60,3 +62,20 @@ def advised_command(ctx: Any, advice: Advice) -> str | None:
         return None
     config = ["--config", str(path)] if (path := typed_config(ctx)) else []
     return shell_command([name, *words(values), *config])
+
+
+def _with_backup_argument(
+    advice: Advice, declared: Iterable[inspect.Parameter], typed: Mapping[str, Any]
+) -> Advice:
+    """Give `BACKUP_ARGUMENT` the name that the command has for it, if it has that argument."""
+    values = dict(advice.values)
+    for each in declared if BACKUP_ARGUMENT in values else ():
+        metavars = (getattr(mark, "metavar", None) for mark in get_args(each.annotation)[1:])
+        if BACKUP_ARGUMENT in (str(metavar).removesuffix("...") for metavar in metavars):
+            backup, given = values.pop(BACKUP_ARGUMENT), typed.get(each.name)
+            names = given if given and isinstance(given, list | tuple) else [LATEST]
+            values[each.name] = tuple(backup if name == LATEST else name for name in names)
+            if not typed.get("log_url"):  # With a log, --at is the time to apply it up to.
+                values["at"] = None
+            break
+    return advice._replace(values=values)

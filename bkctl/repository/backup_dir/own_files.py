@@ -29,8 +29,8 @@ LOG_LOCK = r"(APPEND_)?LOCK(\.[^/]+)?"
 """The pattern of the lock files that br and tikv-ctl keep in a log's `v1` while they run."""
 
 _PATTERNS = (
-    # SST files: br 6.1 and later have a directory per store.
-    r"(\d+/)?\d+_\d+_\w+\.sst",
+    # SST files: br 6.1 and later have a directory per store, and its repository layout has more.
+    r"(_data/snapshot/\d+/[0-9A-F]{16}/)?(\d+/)?\d+_\d+_\w+\.sst",
     r"backupmeta(\.(json|files|report)|\.(datafile|schema|schema\.stats|ddl)\.\d+)?|backup\.lock",
     # br's checkpoints (those of 6.5 are at the top), and the output of `br debug decode`.
     r"checkpoint\.(meta|lock)|checkpoints/.+|jsons/backupmeta.*\.json",

@@ -11,6 +11,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
+from bkctl.repository.catalog.chain import check_format
 from bkctl.repository.catalog.file_stats import (
     FamilyTotals,
     RegionTotals,
@@ -71,6 +72,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
     """
     catalog = read_catalog(storage, trusts_cache=True)
     summary = catalog.chains.look_up(name, store_id=store_id)
+    check_format(summary)
     backup_dir = open_summarized(storage, summary)
     chain: tuple[BackupSummary, ...] = ()
     if summary.state is not BackupState.UNFINISHED and not catalog.chains.is_orphan(summary):
