@@ -46,7 +46,8 @@ def storage(
         opened = stack.enter_context(open_storage(parse_storage(url), metrics))
         if special in LACKING:
             # Who claims a name beside others comes again, and the pauses are made for networks.
-            vars(opened)["sleep"] = lambda seconds: threading.Event().wait(seconds / 200)
+            retrying = vars(opened)["_inner"]
+            retrying.sleep = lambda seconds: threading.Event().wait(seconds / 200)
         yield opened
 
 

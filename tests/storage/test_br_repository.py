@@ -6,10 +6,12 @@ import json
 import os
 import shutil
 from pathlib import Path
+from uuid import uuid4
 
 import pytest
 
 from bkctl.storage.url import open_storage, parse_storage, split_url
+from tests.storage.clouds import Endpoints, url_of
 from tests.support.br.layouts import add_snapshot, snapshot_folder
 from tests.support.console import bkctl
 from tests.support.real_stores import real_backups, truth
@@ -55,6 +57,16 @@ def test_a_snapshot_is_read_by_its_id_and_by_its_directory(root: Path, crm: str,
     assert files_of(root) == before
     assert bkctl("delete", crm, "--storage", copies).code == 0
     assert not (copies / crm).exists()
+
+
+def test_a_snapshot_is_read_from_a_bucket(root: Path, crm: str, endpoints: Endpoints):
+    prefix, own = uuid4().hex, snapshot_folder(root, crm).relative_to(root)
+    with open_storage(parse_storage(url := url_of("s3", endpoints["s3"], prefix))) as storage:
+        for path, data in files_of(root).items():
+            storage.write(str(path.relative_to(root)), data)
+    for each in url, url_of("s3", endpoints["s3"], f"{prefix}/{own}"):
+        assert scanned("--storage", each) == scanned("--storage", real_backups() / "crm")
+        assert bkctl("verify", "--storage", each, "--jobs", 1).code == 0
 
 
 def test_chains_and_logs_continue_a_snapshot(root: Path):

@@ -54,7 +54,7 @@ def asked(proxy: FaultProxy, kind: str) -> Iterator[tuple[FaultProxy, Storage]]:
         url = url_of(kind, stack.enter_context(proxy.running()).endpoint, uuid4().hex)
         storage = stack.enter_context(open_storage(parse_storage(url)))
         clock = Clock()
-        vars(storage).update(clock=clock, sleep=clock.sleep)
+        vars(vars(storage)["_inner"]).update(clock=clock, sleep=clock.sleep)
         yield proxy, storage
 
 
