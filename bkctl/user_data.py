@@ -45,12 +45,10 @@ def unmarked(text: str) -> str:
 
 
 def unmarked_json(value: Any) -> Any:
-    """Return a copy of a JSON value that is to be stored, without the marks in its sentences."""
+    """Return a JSON value that is to be stored, without the marks in its sentences."""
     if isinstance(value, dict):
-        return {
-            name: each if name in _DATA_FIELDS else unmarked_json(each)
-            for name, each in value.items()
-        }
+        own = {name: e if name in _DATA_FIELDS else unmarked_json(e) for name, e in value.items()}
+        return value if own == value else own  # A report can be too large to copy.
     if isinstance(value, list | tuple):
         return list(map(unmarked_json, value))
     return unmarked(value) if isinstance(value, str) else value

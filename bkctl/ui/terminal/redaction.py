@@ -59,7 +59,7 @@ def names(listed: Sequence[str]) -> Sequence[str]:
 
 
 def document(value: Any, name: str = "", *, is_secret: bool = False) -> Any:
-    """Return a copy of the value of the JSON field `name`, with each string rendered by `text`."""
+    """Return the value of the JSON field `name`, with each string rendered by `text`."""
     hides = is_secret or _Current.is_on
     if isinstance(value, str):
         if hides and value and name in (_SECRET_FIELDS if is_secret else _USER_FIELDS):
@@ -67,10 +67,13 @@ def document(value: Any, name: str = "", *, is_secret: bool = False) -> Any:
         return redacted(value) if hides else unmarked(value)
     if hides and name == "row_ranges":
         return []
+    # Parts without user data are not copied, because a report can be large.
     if isinstance(value, dict):
-        return {inner: document(each, inner, is_secret=is_secret) for inner, each in value.items()}
+        own = {inner: document(each, inner, is_secret=is_secret) for inner, each in value.items()}
+        return value if own == value else own
     if isinstance(value, list | tuple):
-        return [document(each, name, is_secret=is_secret) for each in value]
+        listed = [document(each, name, is_secret=is_secret) for each in value]
+        return value if listed == value else listed
     return value
 
 
