@@ -18,8 +18,7 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.comparison_record import ComparisonRecord, Parts, differences_in, is_trusted
+from bkctl.pitr.replay.backup_pair import BackupPair, is_trusted
 from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
@@ -35,7 +34,6 @@ from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
-from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verdict.notice import Notify
 from bkctl.verify.against.comparison_plan import (
     Against,
@@ -161,52 +159,32 @@ class LogComparer:
         bases = bases_before(self._catalog, self._log, end_ts, backup)
         with self._replayed(bases, end_ts) as replayed:
             later = open_backups(self._storage, self._catalog, backup, self._request.cipher)
-            tables, coverage = later.tables(), later.coverage
-            expected = replayed.expected(tables)
-            keys, judge = expected & coverage.complete_keys, Judge(replayed, tables)
-            counts = ReplayCounts()
-            if tables and not has_meta_keys(later):
-                keys -= META_KEYS
-                is_whole = backup.facts.scope.is_unlimited
-                counts = judge.changed_definitions(expected, has_all_tables=is_whole)
-            elif end_ts == later.end_ts:
-                counts = judge.undeleted_definitions(keys)
+            pair = BackupPair(replayed, later, is_trusted=is_trusted(self._catalog, backup))
+            expected = replayed.expected(pair.tables)
+            keys, judge = expected & pair.comparable, Judge(replayed, pair.tables)
             require_overlap(keys, replayed.base, f"backup {backup.name}")
-            sure = keys & coverage.through.keys
-            certainty = replace(
-                _certainty(replayed, coverage.through.least(sure) or end_ts),
-                unsure=keys - sure,
-                forgets=end_ts < later.end_ts,
-            )
-            spec = self._spec(replayed, later.backups)
-            digest = self._log.metadata_digest(spec.start_ts, end_ts)
+            spec, certainty = self._spec(replayed, later.backups), pair.certainty(keys)
             hosts = self._hosts_reaching(replayed.base, later)
             count = self._workers.jobs if hosts is None else hosts.jobs_in(0)
             pieces = split_keys(keys, later.files, count)
             jobs = [self._job(n, spec, each, keys, certainty) for n, each in enumerate(pieces)]
-            listener = self._request.listener()
-            results = self._workers.run(jobs, later.newest[1], listener, hosts=hosts)
-            judge.note_omitted(expected | (ALL_KEYS - coverage.complete_keys))
-            self.found = self._with_results(replayed, backup.name, judge, results, counts)
-            is_intact = all(e.replayed is not None and not e.log_damage for e in results)
-            is_conclusive = not certainty.forgets and is_trusted(self._catalog, backup)
-            if is_intact and is_conclusive and not self._salvage.losses:
-                ids = _ids_of(tables)
-                absent = _ids_of([*replayed.base_tables, *replayed.tables]) - ids
-                record = ComparisonRecord(
-                    replayed.base.sha256,
-                    later.sha256,
-                    digest,
-                    spec.start_ts,
-                    end_ts,
-                    min(end_ts, certainty.through),
-                    Parts.within(sure, ids),
-                    tuple(sorted(absent | (set() if keys & META_KEYS else {0}))),
-                    tuple(differences_in(counts.groups, tables)),
-                )
-                *others, last = self.found.log_comparisons
-                compared = *others, replace(last, record=record)
-                self.found = replace(self.found, log_comparisons=compared)
+            results = self._workers.run(jobs, later.newest[1], self._request.listener(), hosts)
+            counts = _sum(results)
+            in_neither = pair.add_definitions(counts)
+            judge.note_omitted(expected | (ALL_KEYS - later.coverage.complete_keys), in_neither)
+            tables = *replayed.base_tables, *replayed.tables, *pair.tables
+            ids = {0, *(id for each in tables for id in each.physical_ids)}
+            found = _comparison(replayed, judge, results, counts)
+            is_intact = not (self._salvage.losses or any(each.log_damage for each in results))
+            is_final = is_intact and found.is_complete and pair.is_conclusive
+            found = replace(
+                found,
+                later=backup.name,
+                is_confirmed=backup.facts.confirmed == 1,
+                is_doubted=not pair.is_trusted,
+                record=pair.record(ids, keys, counts) if is_final else None,
+            )
+            self.found = self._with_results(found, results)
 
     def _hosts_reaching(self, *readers: ChainReader) -> Workers | None:
         backups = chain_samples(backup for each in readers for backup in each.chain.backups)
@@ -251,7 +229,7 @@ class LogComparer:
             tables = ([] if is_collected else _tables_in(stores, end_ts)) or replayed.tables
             keys, judge = replayed.expected(tables), Judge(replayed, tables)
             require_overlap(keys, replayed.base, "the stores")
-            certainty = replace(_certainty(replayed, active_ts - IN_FLIGHT), forgets=is_collected)
+            certainty = replayed.certainty(active_ts - IN_FLIGHT, forgets=is_collected)
             snapshot, regions = SnapshotSpec(0, end_ts, False), stores.regions
             parts: Iterator[Comparable] = (
                 Comparable(replace(part, files=_starting_in(part)), number, snapshot, trouble)
@@ -277,8 +255,11 @@ class LogComparer:
                 jobs, meta, source.context.listener, against.remote, stores.sources, indexes
             )
             judge.note_omitted(keys)
-            counts = judge.undeleted_definitions(keys)
-            return self._with_results(replayed, None, judge, results, counts), counts
+            counts = _sum(results)
+            if replayed.br_tables:  # Otherwise the meta keys have shown each difference.
+                replayed.add_definitions(counts, tables, min(end_ts, certainty.through))
+            found = _comparison(replayed, judge, results, counts)
+            return self._with_results(found, results), counts
 
     def _bases(self, end_ts: int, name: str | None) -> list[BackupSummary]:
         found = bases_before(self._catalog, self._log, end_ts + 1, None)
@@ -331,43 +312,9 @@ class LogComparer:
         )
 
     def _with_results(
-        self,
-        replayed: Replayed,
-        later: str | None,
-        judge: Judge,
-        results: Sequence[JobResult],
-        counts: ReplayCounts,
+        self, comparison: LogComparison, results: Sequence[JobResult]
     ) -> Verification:
-        """Return a copy of `self.found` with the outcome of one comparison of the replayed log.
-
-        The workers' `results` are added to `counts`, which `judge` turns into findings. `later`
-        names the backup that the log was compared with, or is None for stores.
-        """
-        for each in results:
-            counts.add(each.replayed or ReplayCounts())
-        findings = tuple(judge.findings(counts.groups, explains=True))
-        undecided = tuple(judge.findings(counts.undecided, explains=False))
-        comparison = LogComparison(
-            replayed.base.backups[-1],
-            later,
-            replayed.log.start_ts,
-            replayed.log.end_ts,
-            sum(each.kvs for each in results),
-            findings,
-            {reason: list(names) for reason, names in judge.handled.items()},
-            undecided,
-            all(each.replayed is not None for each in results),
-            judge.names,
-        )
-        if later is not None:
-            backup = self._catalog.chains.look_up(later)
-            comparison = replace(
-                comparison,
-                is_confirmed=backup.facts.confirmed == 1,
-                is_doubted=any(
-                    each.facts.difference for each in self._catalog.chains.ancestry(backup)
-                ),
-            )
+        """Return a copy of `self.found` with a `comparison`, and the problems in its `results`."""
         found = replace(self.found, log_comparisons=(*self.found.log_comparisons, comparison))
         damages = [damage for each in results for damage in each.findings]
         if not self._is_known_damaged:
@@ -394,14 +341,31 @@ class LogComparer:
             self.found = _with_remarks(self.found, errors=[f"{head}: {e}"])
 
 
-def _certainty(replayed: Replayed, through: int) -> Certainty:
-    meta_since = 0 if replayed.has_meta_keys else replayed.log.start_ts
-    log = replayed.log
-    return Certainty(log.end_ts, through, meta_since=meta_since, start_ts=log.start_ts)
+def _sum(results: Sequence[JobResult]) -> ReplayCounts:
+    counts = ReplayCounts()
+    for each in results:
+        counts.add(each.replayed or ReplayCounts())
+    return counts
 
 
-def _ids_of(tables: Sequence[TableInfo]) -> set[int]:
-    return {each for table in tables for each in table.physical_ids}
+def _comparison(
+    replayed: Replayed, judge: Judge, results: Sequence[JobResult], counts: ReplayCounts
+) -> LogComparison:
+    """Return the findings that `judge` makes of `counts`, without the name of a later backup."""
+    findings = tuple(judge.findings(counts.groups, explains=True))
+    undecided = tuple(judge.findings(counts.undecided, explains=False))
+    return LogComparison(
+        replayed.base.backups[-1],
+        None,
+        replayed.log.start_ts,
+        replayed.log.end_ts,
+        sum(each.kvs for each in results),
+        findings,
+        {reason: list(names) for reason, names in judge.handled.items()},
+        undecided,
+        all(each.replayed is not None for each in results),
+        judge.names,
+    )
 
 
 def _starting_in(part: ComparedRange) -> tuple[BackupFile, ...]:

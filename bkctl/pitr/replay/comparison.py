@@ -10,7 +10,13 @@ from msgspec.structs import replace
 
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.versions import LogVersion
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts, ReplayFault, count_differences
+from bkctl.pitr.replay.differences import (
+    Certainty,
+    KeyGroup,
+    ReplayCounts,
+    ReplayFault,
+    count_differences,
+)
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
@@ -124,10 +130,21 @@ def split_by_files(
             yield own.span, group
 
 
+def unused_indexes(groups: Iterable[KeyGroup], later: Sequence[TableInfo]) -> set[KeyGroup]:
+    """Return the `groups` that are dropped or unfinished indexes of the `later` tables."""
+    own = {each for each in groups if each.index_id}
+    ids = {each.table_id for each in own}
+    used = {id: {e.id for e in t.indexes} for t in later for id in t.physical_ids if id in ids}
+    return {e for e in own if e.table_id in used and e.index_id not in used[e.table_id]}
+
+
 def differing_definitions(
     replayed: Sequence[TableInfo], later: Sequence[TableInfo]
 ) -> Iterator[tuple[TableInfo, ReplayFault]]:
-    """Yield the user tables that only one side has, or that the sides define differently."""
+    """Yield the user tables that only one side has, or that the sides define differently.
+
+    Those that only the replay has come last.
+    """
     ours = {each.id: each for each in replayed}
     for table in later:
         own = ours.pop(table.id, None)

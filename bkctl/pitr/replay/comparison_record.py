@@ -7,18 +7,16 @@ IDs and times, but no key and no name of a table.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
-from bkctl.pitr.replay.differences import GroupDifferences, KeyGroup
-from bkctl.repository.catalog.checks import CheckRecords, FindingKind
+from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import BackupSummary
-from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of, table_prefix
 
 
@@ -32,6 +30,7 @@ class Difference(Struct, frozen=True, omit_defaults=True):
     lost_ts: int = 0
     extra_ts: int = 0
     is_undated: bool = False
+    is_suspected: bool = False
 
 
 class Parts(Struct, frozen=True):
@@ -103,17 +102,6 @@ def chain_hash(catalog: Catalog, backup: BackupSummary) -> str:
     return hashlib.sha256(b"".join(each.facts.sha256 for each in chain)).hexdigest()
 
 
-def is_trusted(catalog: Catalog, backup: BackupSummary) -> bool:
-    """Return whether a key that `backup` lacks is known not to have existed at its time."""
-    doubts = FindingKind.STORE, FindingKind.ROWS
-    return not any(
-        each.facts.is_partial
-        or each.facts.difference
-        or any(finding.kind in doubts for finding in each.findings)
-        for each in catalog.chains.ancestry(backup)
-    )
-
-
 def read_record(records: CheckRecords, later: BackupSummary, base: str) -> ComparisonRecord | None:
     """Return the record of comparing the chain with the hash `base` with `later`, if it exists."""
     return records.read(later.subject, _kind(base), ComparisonRecord, is_sealed=True)
@@ -122,20 +110,6 @@ def read_record(records: CheckRecords, later: BackupSummary, base: str) -> Compa
 def write_record(records: CheckRecords, later: BackupSummary, record: ComparisonRecord) -> None:
     """Store `record`, in place of any earlier one for the same two backups."""
     records.write(later.subject, _kind(record.base), record, is_sealed=True)
-
-
-def differences_in(
-    groups: Mapping[KeyGroup, GroupDifferences], later: Sequence[TableInfo]
-) -> Iterator[Difference]:
-    """Yield the differing `groups`, except indexes that the `later` tables do not have."""
-    ids = {group.table_id for group in groups if group.index_id}
-    indexes = {
-        (id, index.id) for e in later for id in e.physical_ids if id in ids for index in e.indexes
-    }
-    for group, own in groups.items():
-        if not group.index_id or (group.table_id, group.index_id) in indexes:
-            times = own.last_ts, own.lost_ts, own.extra_ts, own.is_undated
-            yield Difference(group.table_id, group.index_id, group.is_meta, *times)
 
 
 def parts_of(ids: Iterable[int]) -> KeySet:

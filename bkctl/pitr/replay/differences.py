@@ -73,6 +73,7 @@ class GroupDifferences(Struct):
     - `lost_ts`: the first of those commits that the log should have, or 0.
     - `extra_ts`: the first time at which a key that only the replay has can be deleted, or 0.
     - `is_undated`: whether a difference has no time within the log, like a back-dated import.
+    - `is_suspected`: whether a table's definition differs, but the log may be right.
     """
 
     counts: dict[ReplayFault, int] = {}
@@ -82,6 +83,7 @@ class GroupDifferences(Struct):
     lost_ts: int = 0
     extra_ts: int = 0
     is_undated: bool = False
+    is_suspected: bool = False
 
     @property
     def total(self) -> int:

@@ -12,21 +12,20 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, OutageError, ReadError, StorageError, UsageError
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.pitr.replay.backup_pair import BackupPair
+from bkctl.pitr.replay.backup_pair import BackupPair, is_same_site, is_trusted
 from bkctl.pitr.replay.comparison_record import (
     ComparisonRecord,
     Difference,
     Parts,
     chain_hash,
     ids_in,
-    is_trusted,
     parts_of,
     read_record,
     write_record,
@@ -34,6 +33,7 @@ from bkctl.pitr.replay.comparison_record import (
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.mismatches import Mismatch
 from bkctl.pitr.replay.range_passes import RangePasses
+from bkctl.pitr.replay.replayed_base import ReplayedBase
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.phases import phase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -69,7 +69,7 @@ class _Step(Struct, frozen=True):
 class LaterBackups:
     """Compares `base` plus `log` with later backups. `warn` gets why one could not be used.
 
-    `mismatches` has the differences by table ID, and `passed` the keys that have none.
+    `mismatches` has the proven differences by table ID, and `passed` the keys that have none.
     """
 
     def __init__(
@@ -78,6 +78,7 @@ class LaterBackups:
         self._storage, self._base, self._log, self._warn = storage, base, log, warn
         self.mismatches: dict[int, list[Mismatch]] = defaultdict(list)
         self.passed = NO_KEYS
+        self._suspected: dict[Mismatch, None] = {}
         self._positions: list[_Position] = []
         self._readers: dict[str, ChainReader] = {}
         self._pairs: dict[tuple[str, str], BackupPair] = {}
@@ -94,17 +95,14 @@ class LaterBackups:
         """The backups of the same cluster after the base, oldest first."""
         if self._log.end_ts <= self._base.end_ts:
             return []
-        log, cluster_id = self._log.log, self._base.newest[1].cluster_id
-        of_base = (each for each in self._catalog.backups if each.name == self._base.backups[-1])
-        is_clone = any(each.is_clone for each in of_base)
+        base = [each for each in self._catalog.backups if each.name == self._base.backups[-1]]
         found = (
             each
             for each in self._catalog.backups
             if each.is_complete
             and each.facts.mode != "raw"
-            and each.is_clone == is_clone
-            and log.is_of_cluster(each.facts.cluster_id or 0)
-            and (not cluster_id or each.facts.cluster_id in (None, 0, cluster_id))
+            and all(is_same_site(own, each) for own in base)
+            and self._log.log.is_of_cluster(each.facts.cluster_id or 0)
             and (each.facts.end_ts or 0) > self._base.end_ts
         )
         return sorted(found, key=lambda each: (each.facts.end_ts, each.name))
@@ -145,7 +143,9 @@ class LaterBackups:
                 step = self._step(position, backup, own, passes, is_unread) if own else _Step()
                 for each in step.differences:
                     mismatch = Mismatch(each, self._name(position), backup.name, end_ts)
-                    if mismatch not in self.mismatches[each.table_id]:
+                    if each.is_suspected:
+                        self._suspected[mismatch] = None
+                    elif mismatch not in self.mismatches[each.table_id]:
                         self.mismatches[each.table_id].append(mismatch)
                 rest = position.keys
                 if not is_conclusive:
@@ -167,6 +167,11 @@ class LaterBackups:
         self.passed |= passed | (keys_of_ids(ids) - parts_of(ids))
         found = (each for own in self.mismatches.values() for each in own)
         self.passed -= KeySet.of(keys for each in found for keys in each.keys.ranges)
+
+    def suspected(self, keys: KeySet) -> Iterator[Mismatch]:
+        """Yield the unproven differences in the checked `keys` that no next backup has refuted."""
+        own = (each for each in self._suspected if each.since([]) <= self._log.end_ts)
+        return (each for each in own if (each.keys & keys) - self.passed)
 
     def _start(self, keys: KeySet) -> _Position:
         return _Position(keys, self._base.end_ts)
@@ -203,7 +208,7 @@ class LaterBackups:
             pair = self._pair(base, later)
             own = pair.smallest(rest, _MOST_UNREAD_BYTES) if is_unread else rest
             with phase(f"checking the log against the later backup {later.name}"):
-                new, unread = self._compare(pair, later, base_hash, record, own, passes)
+                new, unread = self._compare(pair, later, record, own, passes)
             unread |= rest - own
         except OutageError:
             raise
@@ -224,32 +229,28 @@ class LaterBackups:
         self,
         pair: BackupPair,
         later: BackupSummary,
-        base_hash: str,
         record: ComparisonRecord | None,
         keys: KeySet,
         passes: RangePasses | None,
     ) -> tuple[_Step, KeySet]:
         """Compare `keys`, and extend `record`. Also return the keys that were unreadable."""
-        log, own, ids = pair.log, keys & pair.comparable, ids_in(keys)
-        digest = log.log.metadata_digest(log.start_ts, log.end_ts)
-        done, found = pair.compare(own, passes)
+        own = keys & pair.comparable
+        done, counts = pair.compare(own, self._log.end_ts, passes, partial(self._fail, later))
         is_complete = pair.is_conclusive
         try:
-            found += pair.definitions() if record is None else ()
+            if record is None:
+                pair.add_definitions(counts)
         except CorruptionError as e:
             self._fail(later, e)
             is_complete = False
-        checked = done & pair.sure if pair.is_conclusive else done
-        absent = sorted(ids - ids_in(parts_of(ids) & pair.comparable))
-        compared = Parts.within(checked, ids)
-        if is_complete and (compared != Parts() or absent):
-            hashes = base_hash, self._open(later).sha256, digest
-            times = log.start_ts, log.end_ts, pair.through
-            more = ComparisonRecord(*hashes, *times, compared, tuple(absent), tuple(found))
-            self._records[base_hash, later.name] = more = record.extended(more) if record else more
+        more = pair.record(ids_in(keys), done, counts)
+        if is_complete and (more.compared != Parts() or more.absent):
+            self._records[more.base, later.name] = both = record.extended(more) if record else more
             with suppress(StorageError):  # A reader's credentials may be read-only.
-                write_record(CheckRecords(self._storage), later, more)
-        return _Step(checked, pair.through, keys & parts_of(absent), tuple(found)), own - done
+                write_record(CheckRecords(self._storage), later, both)
+        checked = done & pair.sure if pair.is_conclusive else done
+        step = _Step(checked, pair.through, keys & parts_of(more.absent), more.differences)
+        return step, own - done
 
     def _read_record(self, later: BackupSummary, base_hash: str) -> ComparisonRecord | None:
         try:
@@ -259,13 +260,14 @@ class LaterBackups:
 
     def _pair(self, base: BackupSummary | None, later: BackupSummary) -> BackupPair:
         if (names := (base.name if base else "", later.name)) not in self._pairs:
-            self._pairs[names] = BackupPair(
-                self._base if base is None else self._open(base),
-                self._log,
-                self._open(later),
-                lambda error: self._fail(later, error),
-                is_trusted=is_trusted(self._catalog, later),
+            ours, theirs = self._base if base is None else self._open(base), self._open(later)
+            # A skipped part would look like commits that were never logged.
+            log = self._log.log.strict()
+            replayed = ReplayedBase(
+                ours, log, min(theirs.end_ts, log.range.end_ts), self._log.work_dir
             )
+            trusted = is_trusted(self._catalog, later)
+            self._pairs[names] = BackupPair(replayed, theirs, is_trusted=trusted)
         return self._pairs[names]
 
     def _open(self, backup: BackupSummary) -> ChainReader:

@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 from bkctl.codec.tso import format_ts
 from bkctl.pitr.replay.differences import ReplayFault
 from bkctl.ui.metrics.outcome import Failure
-from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
+from bkctl.user_data import private, private_key
 from bkctl.verify.against.replay_report import (
     Cause,
     DifferingKind,
@@ -61,7 +61,7 @@ def comparison_document(found: LogComparison) -> dict[str, object]:
         "findings": list(map(_finding_document, found.findings)),
         "undecided": list(map(_finding_document, found.undecided)),
         "handled": {
-            reason.value: list(redaction.names(names)) for reason, names in found.handled.items()
+            reason.value: list(map(private, names)) for reason, names in found.handled.items()
         },
     }
 
@@ -71,15 +71,15 @@ def _finding_document(found: ReplayFinding) -> dict[str, object]:
     return {
         "subject": found.subject.value,
         "table_id": found.table_id or None,
-        "table": _hidden(found.table) or None,
-        "index": _hidden(found.index) or None,
+        "table": private(found.table) or None,
+        "index": private(found.index) or None,
         **{fault.value: tally.counts.get(fault, 0) for fault in ReplayFault},
         "cause": found.cause.value,
         "first_commit_ts": tally.first_ts or None,
         "last_commit_ts": tally.last_ts or None,
         "examples": [
             {
-                "key": redaction.key_in_hex(each.raw_key),
+                "key": private_key(each.raw_key),
                 "name": describe_key(each.raw_key),
                 "fault": each.fault.value,
                 "commit_ts": each.commit_ts or None,
@@ -146,7 +146,7 @@ def _lines(found: LogComparison) -> Iterator[str]:
     for reason, names in found.handled.items():
         more = len(names) - _MAX_NAMED
         rest = f" and {more:,} more (see --json)" if more > 0 else ""
-        yield f"  notice: {_HANDLED[reason]}: {', '.join(map(_hidden, names[:_MAX_NAMED]))}{rest}"
+        yield f"  notice: {_HANDLED[reason]}: {', '.join(map(private, names[:_MAX_NAMED]))}{rest}"
     if found.undecided:
         total = sum(each.tally.total for each in found.undecided)
         yield (
@@ -163,10 +163,10 @@ def _later(found: LogComparison) -> str:
 
 
 def _head(found: ReplayFinding) -> str:
-    table = _hidden(found.table) or f"with ID {found.table_id}"
+    table = private(found.table) or f"with ID {found.table_id}"
     label = {
         DifferingKind.ROWS: f"rows of table {table}",
-        DifferingKind.INDEX: f"entries of index {_hidden(found.index) or '?'} of table {table}",
+        DifferingKind.INDEX: f"entries of index {private(found.index) or '?'} of table {table}",
         DifferingKind.SCHEMA: f"definition or ID counters of table {table}",
         DifferingKind.META: "TiDB's meta keys",
     }[found.subject]
@@ -184,7 +184,3 @@ def _cause(found: ReplayFinding) -> str:
     if found.cause is Cause.BEFORE_BASE:
         return f"the base lacks commits {when}, or an import used old timestamps"
     return found.evidence
-
-
-def _hidden(name: str) -> str:
-    return name and redaction.names([name])[0]

@@ -11,6 +11,7 @@ from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
+from bkctl.user_data import private, private_key
 from bkctl.verify.rows.report import (
     CounterFinding,
     FaultExample,
@@ -75,7 +76,7 @@ def row_check_document(report: RowReport) -> dict[str, object]:
         "stale_counters": list(map(_counter_document, report.stale_counters)),
         "skipped": [
             _names(each.place)
-            | {"reason": each.reason.value, "columns": list(redaction.names(each.columns))}
+            | {"reason": each.reason.value, "columns": list(map(private, each.columns))}
             for each in report.skipped
         ],
     }
@@ -166,16 +167,15 @@ def _index_lines(finding: IndexFinding) -> list[str]:
 def _counter_line(finding: CounterFinding) -> str:
     return (
         f"{_label(finding.place)}: the next {finding.counter} value is "
-        f"{_id(finding.next_value)}, but the rows reach {_id(finding.highest)}"
+        f"{private(finding.next_value)}, but the rows reach {private(finding.highest)}"
     )
 
 
 def _index_remedy(finding: IndexFinding) -> str:
     first = "if rows were lost, recover them first; then: " if finding.unmatched_entries else ""
     if finding.rebuild and not redaction.is_on():
-        return first + " ".join(
-            f"{e};" for one in finding.rebuild for e in printable_statements(one)
-        )
+        own = (f"{each};" for one in finding.rebuild for each in printable_statements(one))
+        return first + private(" ".join(own))
     if finding.rebuild or finding.unmatched_rows is None:
         return f"{first}drop {_label(finding.place)} and add it again"
     target = f"INDEX {_table(finding.place)} {_quoted(finding.place.index)};"
@@ -188,7 +188,7 @@ def _index_remedy(finding: IndexFinding) -> str:
 
 def _counter_remedy(finding: CounterFinding) -> str:
     option = "AUTO_RANDOM_BASE" if finding.counter == "AUTO_RANDOM" else "AUTO_INCREMENT"
-    return f"ALTER TABLE {_table(finding.place)} {option} = {_id(finding.highest + 1)};"
+    return f"ALTER TABLE {_table(finding.place)} {option} = {private(finding.highest + 1)};"
 
 
 def _example_line(example: FaultExample) -> str:
@@ -215,8 +215,8 @@ def _counter_document(finding: CounterFinding) -> dict[str, object]:
 def _example_document(example: FaultExample) -> dict[str, object]:
     return {
         "fault": example.fault.value,
-        "row_key": redaction.key_in_hex(example.row_key) or None,
-        "entry_key": redaction.key_in_hex(example.entry_key) or None,
+        "row_key": private_key(example.row_key) or None,
+        "entry_key": private_key(example.entry_key) or None,
         "reason": example.reason or None,
     }
 
@@ -224,13 +224,13 @@ def _example_document(example: FaultExample) -> dict[str, object]:
 def _names(place: TablePlace) -> dict[str, object]:
     fields = ("database", "table", "partition", "index")
     names = (place.database, place.table, place.partition, place.index)
-    return {k: _hidden(name) if name else None for k, name in zip(fields, names, strict=True)}
+    return {k: private(name) or None for k, name in zip(fields, names, strict=True)}
 
 
 def _label(place: TablePlace) -> str:
     partition = f"/{place.partition}" if place.partition else ""
-    table = _hidden(f"{place.database}.{place.table}{partition}")
-    return f"index {_hidden(place.index)} of {table}" if place.index else f"table {table}"
+    table = private(f"{place.database}.{place.table}{partition}")
+    return f"index {private(place.index)} of {table}" if place.index else f"table {table}"
 
 
 def _table(place: TablePlace) -> str:
@@ -238,11 +238,7 @@ def _table(place: TablePlace) -> str:
 
 
 def _quoted(name: str) -> str:
-    return _hidden(quoted(name))
-
-
-def _hidden(name: str) -> str:
-    return redaction.names([name])[0]
+    return private(quoted(name))
 
 
 def _id(value: int) -> int | str:

@@ -24,6 +24,7 @@ from bkctl.sst.check.validation import BATCH_BYTES
 from bkctl.store.datadir.store_ident import API_V1, API_V2, expired_by
 from bkctl.store.db.database import Database
 from bkctl.store.scan.batch_scan import ColumnScan
+from bkctl.user_data import private_key
 from bkctl.verify.against.batches import Batch
 from bkctl.verify.against.causes import DifferenceCause
 from bkctl.verify.against.chain_feed import ChainFeed, Record
@@ -219,7 +220,7 @@ class CauseFinder:
             record = parse_write(value)
         except CorruptionError as e:
             raise CorruptionError(
-                f"the store is corrupt: {e} at key {user_key.hex().upper()}"
+                f"the store is corrupt: {e} at key {private_key(user_key)}"
             ) from None
         is_collected = record.collected_at(self._snapshot.end_ts)
         return record.write_type in (PUT, DELETE) and not is_collected

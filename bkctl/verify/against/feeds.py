@@ -22,6 +22,7 @@ from bkctl.sst.format.corruption import DamageList
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError
 from bkctl.store.db.database import Database
+from bkctl.user_data import private_key
 from bkctl.verify.against.batches import NO_RECORDS, Batch
 from bkctl.verify.against.segments import SnapshotSpec
 from bkctl.verify.files.file import Finding
@@ -169,7 +170,7 @@ def file_batches(
         for records in validated_records(sst, *bounds, batch_bytes):
             keys = records.keys
             if keys.lengths[row := int(keys.lengths.argmin())] < suffix:
-                what = f"stored key {keys[row].hex().upper()} is too short to hold a timestamp"
+                what = f"stored key {private_key(keys[row])} is too short to hold a timestamp"
                 raise BackupDamagedError(Finding(file.name, records.offset_of(row), what))
             start, stop = (bisect_left(keys, bound) for bound in bounds)
             yield Batch(keys, records.values).slice(start, stop)

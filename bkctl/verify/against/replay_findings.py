@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from bkctl.keys import KeyRange, KeySet
-from bkctl.pitr.replay.comparison import differing_definitions
+from bkctl.pitr.replay.comparison import unused_indexes
 from bkctl.pitr.replay.differences import (
-    DifferingKeyExample,
     GroupDifferences,
     KeyGroup,
-    ReplayCounts,
-    ReplayFault,
 )
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_names import TableNames
-from bkctl.tidb.tablecodec import TablePart, hash_range
+from bkctl.tidb.tablecodec import TablePart
 from bkctl.verify.against.replay_plan import Replayed
 from bkctl.verify.against.replay_report import Cause, DifferingKind, Handled, ReplayFinding
 
@@ -29,11 +26,13 @@ class Judge:
 
     def __init__(self, replayed: Replayed, tables: Sequence[TableInfo]) -> None:
         self._replayed, self._tables = replayed, tables
-        self.names = TableNames.of([*replayed.base_tables, *tables])
+        self.names = TableNames.of([*replayed.base_tables, *replayed.tables, *tables])
         self.handled: dict[Handled, dict[str, None]] = {}
 
-    def note_omitted(self, expected: KeySet) -> None:
-        """List the tables that were not compared, because they are dropped or not in the base."""
+    def note_omitted(self, expected: KeySet, in_neither: Iterable[TableInfo] = ()) -> None:
+        """List the tables that were not compared, because they are dropped or not in a backup."""
+        for table in in_neither:
+            self._note(Handled.IN_NEITHER, table.full_name)
         ids = {each for table in self._tables for each in table.physical_ids}
         ids |= {each for table in self._replayed.tables for each in table.physical_ids}
         for table in self._replayed.base_tables:
@@ -43,48 +42,6 @@ class Judge:
         for table in self._tables:
             if not table.database.is_system and keys_of_ids(table.physical_ids) - expected:
                 self._note(Handled.NOT_IN_BASE, table.full_name)
-
-    def changed_definitions(self, expected: KeySet, *, has_all_tables: bool) -> ReplayCounts:
-        """Return the tables whose schema after the log replay differs from the later backup's.
-
-        This is for a later backup that has schemas only in backupmeta, and no TiDB meta keys. Only
-        tables within the keys `expected` are compared. If that backup `has_all_tables`, a table
-        that exists only after the replay can also be a difference.
-        """
-        found, replayed = ReplayCounts(), self._replayed
-        in_base = {each.id for each in replayed.base_tables}
-        for table, fault in differing_definitions(replayed.tables, self._tables):
-            if fault is not ReplayFault.EXTRA:
-                if not expected & keys_of_ids([table.id]):
-                    continue
-            elif not has_all_tables:
-                continue
-            elif table.id in in_base or replayed.has_meta_keys:
-                self.names.add(table)
-            else:
-                # br does not record its --filter, which may exclude the table from both backups.
-                self._note(Handled.IN_NEITHER, table.full_name)
-                continue
-            found.groups[KeyGroup(table.id, 0, True)] = _one_key(_definition_key(table), fault)
-        return found
-
-    def undeleted_definitions(self, compared: KeySet) -> ReplayCounts:
-        """Return a difference for each dropped table whose drop is missing from the log backup.
-
-        Such a table survives the replay unchanged, but is not in the later backup or store. This is
-        needed only if the base backup has no TiDB meta keys; otherwise the comparison of keys finds
-        it. Only tables whose meta key is in `compared` are considered.
-        """
-        found, replayed = ReplayCounts(), self._replayed
-        if replayed.has_meta_keys:
-            return found
-        later = set(map(_definition_key, self._tables))
-        in_base = {_definition_key(each): each.packed for each in replayed.base_tables}
-        for table in replayed.tables:
-            key = _definition_key(table)
-            if key not in later and key in compared and in_base.get(key) == table.packed:
-                found.groups[KeyGroup(table.id, 0, True)] = _one_key(key, ReplayFault.EXTRA)
-        return found
 
     def findings(
         self, tallies: dict[KeyGroup, GroupDifferences], *, explains: bool
@@ -103,16 +60,15 @@ class Judge:
             for number, each in enumerate(groups)
         ]
 
-    def _wrong_groups(self, groups: Iterable[KeyGroup]) -> Iterator[KeyGroup]:
-        current = TableNames.of(self._tables)
+    def _wrong_groups(self, groups: Collection[KeyGroup]) -> Iterator[KeyGroup]:
+        current, unused = TableNames.of(self._tables), unused_indexes(groups, self._tables)
         rebuilt: KeySet | None = None
         for group in groups:
             if not group.index_id or group.table_id not in current.tables:
                 yield group
                 continue
             table = current.tables[group.table_id]
-            index = current.indexes.get((group.table_id, group.index_id))
-            if index is None:
+            if group in unused:
                 self._note(Handled.UNUSED_INDEX, table)
                 continue
             if rebuilt is None:
@@ -120,6 +76,7 @@ class Judge:
                 rebuilt = KeySet.of(keys for gap in gaps for keys in gap.keys.ranges)
             part = TablePart(group.table_id, group.index_id)
             if rebuilt.has(KeyRange(part.prefix, part.end)):
+                index = current.indexes[group.table_id, group.index_id]
                 self._note(Handled.REBUILT, f"{index} of {table}")
             else:
                 yield group
@@ -145,11 +102,3 @@ class Judge:
             elif evidence := gaps.excluded(group.table_id):
                 cause = Cause.FILTER
         return ReplayFinding(subject, group.table_id, table, index, tally, cause, evidence)
-
-
-def _definition_key(table: TableInfo) -> bytes:
-    return hash_range(b"DB:%d" % table.database.id, b"Table:%d" % table.id)[0]
-
-
-def _one_key(key: bytes, fault: ReplayFault) -> GroupDifferences:
-    return GroupDifferences({fault: 1}, [DifferingKeyExample(key, fault, 0)], is_undated=True)

@@ -8,15 +8,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
-from bkctl.keys import NO_KEYS, KeySet
+from bkctl.keys import KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import usable_bases
-from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.backup import LOGGED_KEYS, check_base
+from bkctl.pitr.replay.backup_pair import is_same_site
 from bkctl.pitr.replay.comparison import split_by_files
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
-from bkctl.pitr.replay.schemas import schemas_after
-from bkctl.pitr.replay.versions import LogWindow
+from bkctl.pitr.replay.replayed_base import ReplayedBase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import Catalog
@@ -71,7 +70,7 @@ def bases_before(
 
     found = (each for each in usable_bases(catalog, log) if (each.facts.end_ts or 0) < ts)
     return sorted(
-        found,
+        (each for each in found if later is None or is_same_site(each, later)),
         key=lambda each: (has_all_keys(each), not catalog.chains.problem(each), each.facts.end_ts),
         reverse=True,
     )
@@ -94,8 +93,8 @@ def open_backups(
     return ChainReader(chain, cipher)
 
 
-class Replayed:
-    """A base backup and the log after it, up to `end_ts`. It must be closed.
+class Replayed(ReplayedBase):
+    """A base backup and the log after it, with what a restore knows of them. It must be closed.
 
     Raise UsageError if a restore would not accept the base.
     """
@@ -108,37 +107,22 @@ class Replayed:
         end_ts: int,
         work_dir: Path | None,
     ) -> None:
-        self._storage, self.base = storage, base
-        since = check_base(base, log, end_ts)
-        self.log = LogWindow(log.needed_through(end_ts), since, end_ts, work_dir)
-        self._values = ChainValues(storage, base)
+        check_base(base, log, end_ts)
+        super().__init__(base, log.needed_through(end_ts), end_ts, work_dir)
+        self._storage, self._values = storage, ChainValues(storage, base)
 
     def close(self) -> None:
         self._values.close()
 
     @cached_property
     def base_tables(self) -> list[TableInfo]:
-        return self.base.tables()
-
-    @cached_property
-    def has_meta_keys(self) -> bool:
-        """Whether the base backup has TiDB's meta keys, or needs none because it has no tables."""
-        return has_meta_keys(self.base) or not self.base_tables
-
-    @cached_property
-    def tables(self) -> list[TableInfo]:
-        """The tables that a restore would create."""
-        return list(schemas_after(self.base, self._br_tables, self.log).all_tables())
-
-    @property
-    def _br_tables(self) -> Sequence[TableInfo]:
-        return () if self.has_meta_keys else self.base_tables
+        return self.br_tables or self.base.tables()
 
     @cached_property
     def gaps(self) -> GapFinder:
         """The gaps in the log's data that a restore would detect by itself."""
         base = LogBaseChain(
-            self._storage, self.base, self._values, lambda _: self.tables, self._br_tables
+            self._storage, self.base, self._values, lambda _: self.tables, self.br_tables
         )
         return GapFinder(self.log, base)
 
@@ -151,29 +135,11 @@ class Replayed:
         in_base = self.base.coverage.complete_keys
         if not tables:
             return LOGGED_KEYS & in_base
-        wanted = _keys_of(tables)
-        known = in_base
+        wanted, known = keys_of_ids(id for each in tables for id in each.physical_ids), in_base
         if wanted - in_base:
-            known |= self._created(tables)
+            ids = (id for each in tables if not each.database.is_system for id in each.physical_ids)
+            known |= self.gaps.new_keys(in_base) | keys_of_ids(filter(self.is_newer_than_br, ids))
         return (wanted & known) | META_KEYS
-
-    def _created(self, tables: Sequence[TableInfo]) -> KeySet:
-        """Return the keys of the tables that may be newer than the base, and so only in the log.
-
-        The log may have lost the DDL that created them. But TiDB allocates IDs in ascending order,
-        and a base backup of an entire cluster has every older user table. Any other user table in
-        `tables` must then be new.
-        """
-        last = self.base.chain.backups[-1]
-        scope = self.base.chain.summary(last).facts.scope
-        is_of_cluster = not self.has_meta_keys and scope.is_unlimited
-        of_users = _keys_of(each for each in tables if not each.database.is_system)
-        new = self.gaps.new_keys(self.base.coverage.complete_keys)
-        return new | (of_users if is_of_cluster else NO_KEYS)
-
-
-def _keys_of(tables: Iterable[TableInfo]) -> KeySet:
-    return keys_of_ids(each for table in tables for each in table.physical_ids)
 
 
 def split_keys(keys: KeySet, files: Iterable[BackupFile], jobs: int) -> Iterator[ComparedRange]:

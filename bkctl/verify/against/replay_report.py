@@ -66,7 +66,7 @@ class LogComparison(Struct, frozen=True):
     - `is_complete`: whether all key ranges could be read.
     - `names`: the table names, for displaying keys.
     - `is_confirmed`: whether TiKV's checksums have confirmed all of the later backup.
-    - `is_doubted`: whether they differ from it.
+    - `is_doubted`: whether a check has found something against it.
     - `record`: what reads of the log need to know, if the comparison is conclusive.
     """
 

@@ -49,6 +49,7 @@ from bkctl.repository.catalog.log_backup import (
 )
 from bkctl.storage.base import NotFoundError, Storage, UnreadableFileError
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, table_prefix
+from bkctl.user_data import private_key
 from bkctl.verify.files.file import Finding
 
 
@@ -411,6 +412,6 @@ def _check_records(part: LogPart, records: Records) -> None:
         )
         if not is_within:
             raise CorruptionError(
-                f"the record with key {key.hex().upper()} is outside the keys or times that the "
+                f"the record with key {private_key(key)} is outside the keys or times that the "
                 f"metadata gives for the part at byte {info.range_offset}"
             )
