@@ -11,7 +11,7 @@ from pathlib import Path
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.errors import Advice, CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import FetchSettings, PlannedFile, plan_parts
 from bkctl.process.folders import PrivateFolder
@@ -29,7 +29,7 @@ from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_t
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.repository.read.chain_salvage import ChainSalvage
 from bkctl.repository.read.gate import ReadGate
-from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss, losses_within
+from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.repository.read.repaired_chain import Repairs, Replacement
 from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end, tables_named_in
 from bkctl.storage.base import Storage
@@ -38,7 +38,8 @@ from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS
-from bkctl.verdict.decision import Verdict
+from bkctl.verdict.decision import Verdict, way_out
+from bkctl.verdict.kinds import Flag
 from bkctl.verdict.notice import Message
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
@@ -56,8 +57,8 @@ class RestoreRequest(Struct, frozen=True):
     - `skips_damaged`: restore what survives in corrupt files.
     - `replay_seconds`: how long it took to apply a log backup.
     - `verdict`: raises or records the refusals that `--overrule` can overrule.
-    - `tell_of_choice`: gets the warnings about the choice of the
-      backup, before anything is written.
+    - `tell_of_choice`: gets the warnings about the choice of the backup,
+      before anything is written.
     """
 
     backup: BackupChoice
@@ -183,7 +184,8 @@ def make_restore_plan(
     catalog = read_catalog_for(storage, lambda each: each.resolve(name, at, store_id=store_id))
     chain = catalog.resolve(name, at, store_id=store_id)
     if (refusal := partial_refusal(chain)) and not request.partial:
-        raise UsageError(f"{storage.url}: {refusal}. Add --partial to restore the remaining keys")
+        advice = Advice("To restore the remaining keys", {"partial": True})
+        raise UsageError(f"{storage.url}: {refusal}").advising(advice)
     loaded, findings = load_checked_chain(storage, chain, verify=request.fetching.verify)
     loaded.check_key(request.backup.cipher)
     plaintext = loaded.check_plaintext(request.backup.cipher)
@@ -208,16 +210,14 @@ def make_restore_plan(
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):
-            option = "--allow-gaps" if request.skips_damaged else "--skip-damaged"
             raise DamagedBackupError(
                 f"{storage.url}: backup {corrupt.name}: {corrupt.report_damage}. Use another "
-                f"backup or copy, or add {option} to restore the keys that are certain"
-            )
+                "backup or copy"
+            ).advising(way_out(Flag.SKIP_DAMAGED, Flag.ALLOW_GAPS))
         raise UsageError(
             f"{storage.url}: cannot restore backup {chain[-1].name} completely: "
-            f"{gap_refusal(holes)}. Restore an earlier backup, or add --allow-gaps to restore "
-            "without those keys"
-        )
+            f"{gap_refusal(holes)}. Restore an earlier backup"
+        ).advising(way_out(Flag.ALLOW_GAPS))
     copies: Sequence[Mapping[str, Replacement | None]] = [{}] * len(loaded.backups)
     schemas = loaded
     unreadable: list[Loss] = []
@@ -257,17 +257,6 @@ def make_restore_plan(
     )
 
 
-def admit_backup(request: RestoreRequest) -> None:
-    """Pass the requested keys through the gate, for a restore that has no plan."""
-    choice, keys = request.backup, KeySet.of([request.keys])
-    with open_storage(choice.storage) as storage:
-        reader = choice.open(storage)
-        if request.tables is not None:
-            ids = (each for table in reader.tables(request.tables) for each in table.physical_ids)
-            keys = (keys & keys_of_ids(ids)) | SCHEMA_KEYS
-        reader.admit(choice.gate, choice.storage, keys)
-
-
 def _select_tables(
     storage: Storage, request: RestoreRequest, loaded: LoadedChain, salvage: ChainSalvage | None
 ) -> tuple[KeySet, KeySet, list[str], list[Loss]]:
@@ -277,7 +266,7 @@ def _select_tables(
         raise DamagedBackupError(
             "--filter: cannot select tables, because TiDB's schemas are lost "
             f"({lost[0].reason}) and backupmeta has none; omit --filter"
-        )
+        ).advising(to_export(Flag.SKIP_DAMAGED, tables=None, partition=None))
     return *_keys_of_tables(storage, request, loaded if reader is None else reader.chain), lost
 
 
@@ -298,6 +287,11 @@ def _plan_files(
             for part in parts:
                 findings += _check_family(part, each.meta.is_raw_kv)
     return files, left_out, findings
+
+
+def to_export(*flags: Flag, **values: None) -> Advice:
+    """Return the advice to export what a restore refuses, with `flags` and without `values`."""
+    return Advice("", {**way_out(*flags).values, **values}, "export")
 
 
 def is_in_metadata(finding: Finding) -> bool:
@@ -324,8 +318,8 @@ def _keys_of_tables(
         tables = () if is_plain else tuple(tables_at_end(schemas, newest, request.tables))
         has_schemas = tables or schemas.databases or any(tables_named_in(newest))
     except CorruptionError as e:
-        advice = "" if request.skips_damaged else f"; {SKIP_DAMAGED_ADVICE}"
-        raise DamagedBackupError(f"cannot read the table schemas for --filter: {e}{advice}") from e
+        damage = DamagedBackupError(f"cannot read the table schemas for --filter: {e}")
+        raise damage.advising(way_out(Flag.SKIP_DAMAGED)) from e
     if not has_schemas:
         raise UsageError(
             f"{storage.url}: cannot use --filter, because the backup has no TiDB table schemas. "
@@ -333,7 +327,7 @@ def _keys_of_tables(
         )
     keys = keys_of_tables(tables, request.tables, (each.name for each in schemas.databases))
     system = keys_of_ids(n for e in tables if e.database.is_system for n in e.physical_ids)
-    unfinished = [e.unfinished for e in tables if e.unfinished and e.matches(request.tables)]
+    unfinished = [e.unfinished for e in tables if e.unfinished]
     return keys, system, unfinished
 
 

@@ -42,9 +42,11 @@ Partition = Annotated[
 ]
 
 
-def partition_filter(rules: list[str] | None, partitions: list[str] | None) -> TableFilter | None:
-    """Parse --filter and --partition, or return None without them."""
-    wanted = table_filter(rules)
+def partition_filter(
+    rules: list[str] | None, partitions: list[str] | None, *, is_strict: bool = False
+) -> TableFilter | None:
+    """Parse --filter and --partition as `table_filter` does, or return None without them."""
+    wanted = table_filter(rules, is_strict=is_strict)
     if not partitions:
         return wanted
     if wanted is None:
@@ -68,8 +70,7 @@ def table_filter(rules: list[str] | None, *, is_strict: bool = False) -> TableFi
 
 
 def _warn(message: str) -> None:
-    if not log.has_warned(message):
-        log.warning("unused_filter", message)
+    log.tell_once(message, "unused_filter")
 
 
 def _refuse(message: str) -> None:

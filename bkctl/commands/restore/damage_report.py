@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from bkctl.commands.restore.ways_out import tell_how_to_salvage
 from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
@@ -54,15 +55,18 @@ def warn_of_gaps(request: RestoreRequest, plan: RestorePlan) -> None:
         )
 
 
-def report_corruption(request: RestoreRequest, findings: tuple[Finding, ...]) -> None:
-    """Record the corruption that stopped a restore, and name `--skip-damaged` if that helps."""
-    from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
+def report_corruption(
+    request: RestoreRequest, findings: tuple[Finding, ...], **values: bool | None
+) -> None:
+    """Record the corruption that stopped a restore, and print the command that gets the rest.
+
+    That command also has the option `values`.
+    """
     from bkctl.restore.plan import is_in_metadata
 
     record_corrupt_files(request.backup.storage, ((each.file, each.what) for each in findings))
     if findings and not (request.skips_damaged or any(map(is_in_metadata, findings))):
-        first = "restore into a new directory without --update, and " if request.update else ""
-        log.info("notice", f"the backup is corrupt; {first}{SKIP_DAMAGED_ADVICE}")
+        tell_how_to_salvage(values)
 
 
 def ranges_document(plan: RestorePlan) -> dict[str, object]:

@@ -37,7 +37,7 @@ from bkctl.commands.restore.to_tidb import IntoTidb
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.verdict import current_gate
-from bkctl.errors import UsageError
+from bkctl.errors import Advice, UsageError
 
 if TYPE_CHECKING:
     from bkctl.maintain.fetch.download import FetchSettings
@@ -189,15 +189,15 @@ class RestoreOptions(OptionGroup, frozen=True):
         is_explicit = damage.skip_damaged and not value_origin(ctx, "skip_damaged")
         # A configured value must not put a corrupt backup into a cluster, or replace intact data.
         skips_damaged = damage.skip_damaged if pd is None and not exact else is_explicit
-        for name, is_given in (
-            ("--skip-damaged", is_explicit),
-            ("--fill-from", damage.fill_from is not None),
+        for name, parameter, value in (
+            ("--skip-damaged", "skip_damaged", is_explicit),
+            ("--fill-from", "fill_from", damage.fill_from),
         ):
-            if exact and is_given:
+            if exact and value:
                 raise UsageError(
                     f"{name} cannot be used with {exact}, which would replace intact data with an "
                     "incomplete copy. Restore into a new directory, or into new tables with --tidb"
-                )
+                ).advising(Advice("To get the readable data", {parameter: value}))
         if pd is None and directory.to is None and self.tidb.tidb is not None:
             raise UsageError(
                 "--tidb also needs that cluster's PD, to load the rows; add --pd HOST:2379"
@@ -208,7 +208,7 @@ class RestoreOptions(OptionGroup, frozen=True):
             BackupChoice(spec, backup, backups.at, backups.store_id, cipher, current_gate()),
             target=Path() if pd is not None else required("--to", directory.to),
             update=directory.update,
-            tables=partition_filter(self.tables, self.partition),
+            tables=partition_filter(self.tables, self.partition, is_strict=self.cluster.as_new),
             fetching=self.fetching.settings(),
             allow_gaps=self.allow_gaps,
             partial=damage.partial,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -13,8 +12,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import is_typed, typed_config
 from bkctl.commands.options.table_filter import partition_filter
-from bkctl.errors import NoSuchTableError, UsageError
-from bkctl.ui.terminal.shell import shell_command
+from bkctl.errors import Advice, NoSuchTableError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
@@ -51,17 +49,15 @@ def naming_other_backup(
             found = newest_with_tables(storage, wanted, options.backups.store_id, cipher)
         if found is None:
             raise
-        omitted = "name", "at", "resume", *options.log_backup.values()
-        words = [str(ctx.command.name), found.name, *typed_options(ctx, options, omitted)]
-        missing = re.sub(r"(?<=this filter).*", "", str(e))
-        what = "partition" if wanted.partitions else "table"
+        omitted = dict.fromkeys(("name", "at", "resume", *options.log_backup.values()))
+        name = {"names": (found.name,)} if ctx.command.name == "export" else {"backup": found.name}
         log_advice = (
             ". For later rows, keep --log, and specify an --at before that change"
             if options.log_backup.log_url
             else ""
         )
         raise UsageError(
-            f"{missing} at the selected time, so the {what} may have been dropped or "
-            f"renamed{log_advice}. The newest backup that has it is {found.name}, as of "
-            f"{format_ts(found.facts.end_ts or 0)}; run: {shell_command(words)}"
-        ) from None
+            f"{e}. The {'partition' if wanted.partitions else 'table'} may have been dropped or "
+            f"renamed before the selected time{log_advice}. The newest backup that has it is "
+            f"{found.name}, as of {format_ts(found.facts.end_ts or 0)}"
+        ).advising(Advice("To use it", {**omitted, **name})) from None

@@ -15,12 +15,11 @@ from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.overwrite.run import AsNewResult
-
-_PARTIAL = 8
 
 AsNew = Annotated[
     bool,
@@ -62,7 +61,7 @@ def put_back(
     with closing(TransferLine(progress.value)) as line:
         result = put_keys_back(
             request,
-            lambda text: log.tell(text, "cluster"),
+            lambda text: log.tell_once(text, "cluster"),
             line.show,
             dry_run=dry_run,
         )
@@ -91,7 +90,7 @@ def put_back(
             f"both tables together, or count these rows with: {query}"
         )
         log.warning("orphans", message)
-    return _PARTIAL if document["status"] == "partial" else 0
+    return finished_code(is_partial=document["status"] == "partial")
 
 
 def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) -> dict[str, object]:

@@ -20,7 +20,7 @@ from bkctl.commands.restore.overwrite import AsNew
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.errors import UsageError
+from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.process import interrupts
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
@@ -29,6 +29,7 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 from bkctl.user_data import private_key
+from bkctl.verdict.decision import finished_code
 from bkctl.verdict.notice import Message
 
 if TYPE_CHECKING:
@@ -225,17 +226,18 @@ def into_cluster(
     for message in failures:
         log.error("settings", message)
     if result.findings or result.differences:
-        damage_report.report_corruption(request.what, result.findings)
-        if result.findings and result.cluster_id and not request.what.skips_damaged:
-            log.info("notice", "to restore into the same cluster again, add --into-nonempty")
+        has_data = bool(result.cluster_id) or request.resume or request.into_nonempty
+        damage_report.report_corruption(
+            request.what, result.findings, resume=None, into_nonempty=has_data
+        )
         if result.differences:
             log.error(
                 "cluster",
                 "the restored data differs from the backup. If other clients wrote those keys, "
                 "finish with --resume --no-verify; otherwise restore into a new cluster",
             )
-        return 5
-    return 1 if failures else 8 if _status(result, dry_run=dry_run) == "partial" else 0
+        return DamagedBackupError.exit_code
+    return 1 if failures else finished_code(is_partial=document["status"] == "partial")
 
 
 def _status(result: ClusterResult, *, dry_run: bool) -> str:

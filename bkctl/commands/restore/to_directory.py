@@ -23,11 +23,13 @@ from bkctl.commands.restore.to_cluster import record_restore_result
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
+from bkctl.errors import DamagedBackupError
 from bkctl.process import interrupts
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.restore.directory.run import RestoreResult
@@ -35,7 +37,6 @@ if TYPE_CHECKING:
     from bkctl.verify.files.file import Finding
 
 _MAX_SHOWN = 50
-_DAMAGED, _PARTIAL = 5, 8
 
 
 class IntoDirectory(OptionGroup, frozen=True):
@@ -71,8 +72,8 @@ def into_directory(
         findings, is_partial = result.findings, result.plan.is_inexact
     if findings:
         report_corruption(request, findings)
-        return _DAMAGED
-    return _PARTIAL if is_partial else 0
+        return DamagedBackupError.exit_code
+    return finished_code(is_partial=is_partial)
 
 
 def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:

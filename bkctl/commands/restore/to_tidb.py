@@ -18,13 +18,14 @@ from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.errors import UsageError
+from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.process import interrupts
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
-from bkctl.ui.terminal import log, redaction
+from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.decision import finished_code
 from bkctl.verdict.notice import is_routine
 
 if TYPE_CHECKING:
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from bkctl.restore.tidb.model import RestoredTable, TablesResult
 
 _MAX_SHOWN = 50
-_DIFFERENT, _PARTIAL = 5, 8
 
 # As with --pd, only the command line may select the cluster that is written to.
 TiDb = Annotated[
@@ -76,7 +76,6 @@ def check_table_options(request: ClusterRequest) -> None:
     for name, is_given in (
         ("--start-key and --end-key", what.keys.start_key or what.keys.end_key),
         ("--into-nonempty", request.into_nonempty),
-        ("--allow-gaps", what.allow_gaps),
     ):
         if is_given:
             raise UsageError(
@@ -135,8 +134,8 @@ def into_tidb(
         log.warning("cluster", message)
     if result.findings or result.is_different:
         damage_report.report_corruption(what, result.findings)
-        return _DIFFERENT
-    return _PARTIAL if result.left_out or document["status"] == "partial" else 0
+        return DamagedBackupError.exit_code
+    return finished_code(is_partial=bool(result.left_out) or document["status"] == "partial")
 
 
 def _save_ttl_statements(result: TablesResult) -> Path | None:
@@ -181,6 +180,8 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
             }
             for each in result.tables
         ],
+        "holes": [str(hole) for hole in result.plan.holes],
+        "uncovered": [keys.to_json_dict() for keys in result.plan.uncovered.ranges],
         "damages": [asdict(each) for each in result.findings],
         "seconds": result.seconds,
         "space": asdict(result.space) if result.space else None,
@@ -232,7 +233,7 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     if result.statements:
         page.line("To put the rows back, run these statements once, in one session.")
         page.line("A live row stays as it is, also if a restored row has one of its unique keys.")
-        _print_statements(page, result.statements)
+        damage_report.print_sql(page, result.statements)
 
 
 def _print_tables(page: Page, tables: Sequence[RestoredTable]) -> None:
@@ -256,17 +257,9 @@ def _print_ttl(page: Page, result: TablesResult, file: Path | None) -> None:
         tables = format_count(len(statements), "table")
         page.line(f"TTL_ENABLE is OFF for {tables}. When TiDB may delete expired rows again, run:")
         is_listed = file is None or len(statements) <= _MAX_SHOWN
-        _print_statements(page, statements if is_listed else ())
+        damage_report.print_sql(page, statements if is_listed else ())
         if file is not None:
             page.line(f"  -- {'also saved' if is_listed else 'the statements'} in {file}")
-
-
-def _print_statements(page: Page, statements: Sequence[str]) -> None:
-    from bkctl.tidb.schema.repair_statements import printable_statements
-
-    for statement in statements:
-        for part in [statement] if redaction.is_on() else printable_statements(statement):
-            page.line(f"  {part};")
 
 
 def _print_table(page: Page, each: RestoredTable) -> None:

@@ -7,7 +7,6 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from bkctl.codec.proto import backup_pb2
-from bkctl.errors import NoSuchTableError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.schema_entries import schema_entries
@@ -24,9 +23,9 @@ from bkctl.tidb.schema.meta_reader import (
     read_database,
     read_table,
 )
+from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, table_prefix
-from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -89,7 +88,8 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
 
     These are the keys of the selected tables, the keys of mysql.tidb, and all TiDB meta keys.
     """
-    keys = keys_of_tables(schemas.all_tables(Needed.for_filter(wanted)), wanted)
+    databases = (each.name for each in schemas.databases)
+    keys = keys_of_tables(schemas.all_tables(Needed.for_filter(wanted)), wanted, databases)
     settings = TableFilter.parse(["mysql.tidb"])
     found = (
         each for each in schemas.all_tables(Needed.for_filter(settings)) if each.matches(settings)
@@ -134,24 +134,6 @@ def tables_of_files(
 def keys_of_tables(
     tables: Iterable[TableInfo], wanted: TableFilter, databases: Iterable[str] = ()
 ) -> KeySet:
-    """Return the key ranges of those `tables` that match the table filter `wanted`.
-
-    Their partitions are included. Raise UsageError if no table matches. A rule that selects one of
-    `databases` is not reported as misspelled.
-    """
-    found: list[KeyRange] = []
-    names = [(each, "") for each in databases]
-    for table in tables:
-        if wanted.takes(table.database.name, table.name):
-            names.append((table.database.name, table.name))
-            found += (
-                KeyRange(table_prefix(id), table_prefix(id + 1))
-                for id in table.selected_ids(wanted)
-            )
-    if not found:
-        raise NoSuchTableError(
-            f"--filter {private(' '.join(wanted.texts))}: no table fits this filter; use the form "
-            "db.table"
-        )
-    wanted.check_used(names)
-    return KeySet.of(found)
+    """Return the keys of the tables, or of their partitions, that `select_tables` selects."""
+    selected = select_tables(tables, wanted, databases)
+    return keys_of_ids(id for table in selected for id in table.selected_ids(wanted))

@@ -28,7 +28,7 @@ from bkctl.restore.cluster.bootstrap import BOOTSTRAP_KEY
 from bkctl.restore.plan import RestorePlan
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.restore_marks import mark_range, unfinished_mark
-from bkctl.user_data import private
+from bkctl.user_data import private_key
 from bkctl.verdict.notice import Notify
 from bkctl.verify.files.file import DEFAULT, WRITE
 
@@ -212,14 +212,14 @@ def check_empty(
         windows = [keys for scan in scans for keys in _with_keys(windows, scan, stores.region_key)]
     for keys in windows:
         for key, _ in reader.pairs(keys.start_key, keys.end_key):
-            raise _not_empty(f"already contains key {private(key.hex().upper())}")
+            raise _not_empty(f"already contains key {private_key(key)}")
         if layout.is_raw or layout.api_version == API_V2:
             continue
         start, end = stores.region_key(keys.start_key), stores.region_key(keys.end_key)
         for key, value in _raw_pairs(raw, WRITE, start, end):
             if parse_write(value).write_type in (PUT, DELETE):
-                committed = key[:-TS_SIZE].hex().upper()
-                raise _not_empty(f"still has MVCC versions of deleted key {private(committed)}")
+                committed = private_key(key[:-TS_SIZE])
+                raise _not_empty(f"still has MVCC versions of deleted key {committed}")
 
 
 def check_not_deleted(
@@ -236,7 +236,7 @@ def check_not_deleted(
     reader = Reader(layout, pd, end_ts)
     for keys in _with_visible_keys(windows, reader):
         for key, _ in reader.pairs(keys.start_key, keys.end_key):
-            raise _not_empty(f"still has MVCC versions of deleted key {private(key.hex().upper())}")
+            raise _not_empty(f"still has MVCC versions of deleted key {private_key(key)}")
     now, mark = pd.tso(), unfinished_mark(is_raw_v2=False)
     return 0 if any(Reader(layout, pd, now).pairs(mark.start_key, mark.end_key)) else now
 

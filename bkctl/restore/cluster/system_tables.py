@@ -26,6 +26,7 @@ from bkctl.tidb.rewrite.compare_layout import has_rows
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, TablePart
+from bkctl.user_data import private
 
 _ESSENTIAL = ("mysql.tidb", "mysql.user")
 _GRANTS = "db tables_priv columns_priv global_priv global_grants role_edges default_roles"
@@ -134,7 +135,7 @@ def describe_empty_tables(plan: RestorePlan, chain: ChainReader) -> Iterator[str
         Needed(database=lambda each: not each.is_system), keep_unreadable=True
     )
     names = [
-        each.full_name
+        private(each.full_name)
         for each in tables
         if not each.problem and is_excluded(each, excluded) and has_rows(each)
     ]

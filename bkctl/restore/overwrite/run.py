@@ -30,7 +30,7 @@ from bkctl.clients.kv.raw_writes import RawChange, write_raw
 from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.errors import ClusterError, UsageError
+from bkctl.errors import Advice, ClusterError, UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
@@ -40,6 +40,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
 from bkctl.restore.cluster.ingest import throttle
 from bkctl.restore.cluster.ingest_hazards import (
@@ -64,6 +65,7 @@ from bkctl.restore.overwrite.schema_match import (
     unique_index_keys,
 )
 from bkctl.restore.overwrite.ttl import ExpiryWatch
+from bkctl.restore.plan import to_export
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
 from bkctl.sst.read.reader import SstReader
@@ -71,8 +73,9 @@ from bkctl.storage.url import open_storage
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.schema.meta_reader import TableInfo
-from bkctl.tidb.tablecodec import table_of
-from bkctl.verdict.kinds import Overrule
+from bkctl.tidb.tablecodec import SCHEMA_KEYS, table_of
+from bkctl.user_data import private, private_key
+from bkctl.verdict.kinds import Flag, Overrule
 from bkctl.verdict.notice import Notify, routine
 
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
@@ -188,6 +191,7 @@ def put_back(
     with ExitStack() as stack:
         storage = stack.enter_context(open_storage(what.backup.storage))
         chain = what.backup.open(storage)
+        what.backup.gate.authenticate(what.backup.storage, chain.chain, chain.catalog)
         _check_backup(chain, request)
         for warning in chain.warnings:
             warn(warning)
@@ -200,7 +204,10 @@ def put_back(
                 f"restored into cluster {pd.cluster_id}; if that is not intended, interrupt the "
                 "restore and check --pd"
             )
-        run = _OverwriteRun(request, chain, pd, warn, advance)
+        with advising_skip_damaged(is_set=False):
+            run = _OverwriteRun(request, chain, pd, warn, advance)
+        chain.admit(what.backup.gate, what.backup.storage, run.keys_read)
+        stack.enter_context(advising_skip_damaged(is_set=False))
         hold.begin(pd.cluster_id, 0, run.ts)
         commit_ts = run.write() if not dry_run else run.count()
         return AsNewResult(
@@ -215,7 +222,7 @@ def put_back(
             run.analyze if commit_ts else "",
             run.keyspaces,
             tuple(run.expiry.statements),
-            tuple(run.orphans.queries),
+            tuple(map(private, run.orphans.queries)),
             run.is_incomplete,
         )
 
@@ -245,15 +252,15 @@ def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
             f"backup {name} is partial, so --as-new would delete the keys that are missing from "
             "it (it was taken from a corrupt store, or as of a time that GC had passed). Specify a "
             "different backup"
-        )
+        ).advising(to_export(Flag.ALLOW_GAPS))
     asked = KeySet.of([what.keys])
     holes = [hole for hole in chain.coverage.holes if hole.keys & asked]
-    # A table must be covered completely, even with --allow-gaps; that is checked per table.
+    # The gaps in selected tables are checked per table.
     if holes and not what.allow_gaps and what.tables is None:
         raise UsageError(
             f"backup {name} does not cover all requested keys: {holes[0]}. Specify a different "
-            "backup, or pass --allow-gaps to leave those keys unchanged"
-        )
+            "backup"
+        ).advising(Advice("To leave those keys unchanged", {Flag.ALLOW_GAPS: True}))
 
 
 class _OverwriteRun:
@@ -277,13 +284,14 @@ class _OverwriteRun:
         self.ts = pd.tso()
         asked = KeySet.of([what.keys])
         if not meta.is_raw_kv:
-            self._scope = find_overwrite_scope(chain, self._reader(self.ts), what.keys, what.tables)
+            self._scope = find_overwrite_scope(chain, self._reader(self.ts), what)
         elif what.tables is not None:
             raise UsageError(
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
             )
         else:
             self._scope = OverwriteScope(asked & chain.coverage.complete_keys)
+        self.keys_read = self._scope.keys | (SCHEMA_KEYS if self._scope.tables else NO_KEYS)
         check_keyspaces(request, chain, self._scope.keys, warn, self._reader(self.ts))
         warn_of_other_application(chain, self._scope.keys, warn)
         self.keyspaces = chain.chain.keyspaces_within(self._scope.keys)
@@ -291,10 +299,12 @@ class _OverwriteRun:
         coverage = chain.coverage
         gaps = (coverage.uncovered - coverage.excluded, *(each.keys for each in coverage.holes))
         self.is_incomplete = not chain.chain.is_temporary and any(e & self.uncovered for e in gaps)
-        self.tables = tuple(f"{each.database.name}.{each.name}" for each in self._scope.tables)
+        self.is_incomplete |= bool(self._scope.skipped)
+        self.uncovered |= self._scope.skipped
+        self.tables = tuple(private(each.full_name) for each in self._scope.tables)
         self._names = [(each.database.name, each.name) for each in self._scope.tables]
         listed = ", ".join(quoted(*name) for name in self._names)
-        self.analyze = listed and f"ANALYZE TABLE {listed}"
+        self.analyze = listed and f"ANALYZE TABLE {private(listed)}"
         self.expiry = ExpiryWatch(self._scope.tables if request.disable_ttl else (), self.ts)
         self.orphans = OrphanWatch(self._scope.links)
         self.counts = Counts()
@@ -346,10 +356,10 @@ class _OverwriteRun:
             hazards,
             self._request.what.verdict,
             f"changes of more than {MOST_KEYS:,} keys or {MOST_BYTES >> 20} MiB",
-            f"Several transactions could stop a changefeed, because a unique value of "
-            f"{table.full_name} has moved to another row. Restore a copy of that table, and switch "
-            f"to it with SQL: in place of --as-new and any --filter, specify --tidb "
-            f"HOST:4000 {options}",
+            "Several transactions could stop a changefeed, because a unique value of "
+            f"{private(table.full_name)} has moved to another row. Restore a copy of that table, "
+            "and switch to it with SQL: in place of --as-new and any --filter, specify --tidb "
+            f"HOST:4000 {private(options)}",
         )
         self._warn_of_subscribers(part)
         return True
@@ -468,7 +478,7 @@ class _OverwriteRun:
         lock = part.find_live_lock()
         if lock is not None:
             raise UsageError(
-                f"cannot restore: key {lock.key.hex().upper()} is locked since {lock.start_ts} "
+                f"cannot restore: key {private_key(lock.key)} is locked since {lock.start_ts} "
                 f"({lock.why}), and the restore is too large for one transaction, so it cannot "
                 "run while other clients write. Stop writes to the restored keys, and run the "
                 "command again"

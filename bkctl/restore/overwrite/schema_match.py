@@ -7,39 +7,43 @@ system tables and tables created after the backup are never written.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import chain as chained
 
 from msgspec import Struct
 
-from bkctl.errors import ClusterError, UsageError
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.errors import Advice, ClusterError, UsageError
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, read_next_global_id
 from bkctl.restore.overwrite.foreign_keys import Link, find_links
+from bkctl.restore.plan import RestoreRequest, to_export
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, objects_in
-from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.user_data import private
+from bkctl.verdict.kinds import Flag
 
 _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4
-_LEAVE_OUT = "exclude the table with --filter '!{}', or see docs/restore-tables.md"
 
 
 class OverwriteScope(Struct, frozen=True):
     """The keys that `restore --as-new` may write, and the current schemas of their tables.
 
     `old_names` has the name in the backup of each table, by its ID. `links` are the foreign keys
-    that the backup's rows may not satisfy.
+    that the backup's rows may not satisfy. `skipped` has the keys of the tables that are left
+    unchanged, because the backup has gaps in them.
     """
 
     keys: KeySet
     tables: tuple[TableInfo, ...] = ()
     old_names: Mapping[int, TableName] = {}
     links: tuple[Link, ...] = ()
+    skipped: KeySet = NO_KEYS
 
     def check(self, now: Reader) -> None:
         """Raise ClusterError if a table being restored was altered since the restore started.
@@ -61,20 +65,17 @@ class OverwriteScope(Struct, frozen=True):
             )
             if schema_change:
                 raise ClusterError(
-                    f"table {table.full_name} was changed during the restore: {schema_change}; "
-                    "stop DDL on this table, and run the command again"
+                    f"table {private(table.full_name)} was changed during the restore: "
+                    f"{schema_change}; stop DDL on this table, and run the command again"
                 )
 
 
-def find_overwrite_scope(
-    chain: ChainReader, now: Reader, window: KeyRange, wanted: TableFilter | None
-) -> OverwriteScope:
+def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) -> OverwriteScope:
     """Determine which keys and tables `restore --as-new` may reset to their backed-up state.
 
-    `window` is the requested key range, `wanted` is the `--filter` option, and `now` reads the
-    target cluster. Raise UsageError if the restore would corrupt a table.
+    `now` reads the target cluster. Raise UsageError if the restore would corrupt a table.
     """
-    asked = KeySet.of([window])
+    asked, wanted = KeySet.of([what.keys]), what.tables
     covered = chain.coverage.complete_keys
     _check_keyspaces(now, asked)
     if read_next_global_id(now) is None:
@@ -87,21 +88,25 @@ def find_overwrite_scope(
     others = KeySet(()) if wanted is not None else (asked & covered) - TIDB_KEYS
     # Skip tables that the backup excluded on purpose, but not tables in which it has gaps.
     known = covered | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
-    backup_tables = [
-        table
-        for table in _select_user_tables(chain, wanted)
-        if _table_key_ranges(table) & asked & known
+    stored = (
+        each
+        for each in chain.tables(wanted)
+        if not each.database.is_system and (_table_key_ranges(each) & known or not has_rows(each))
+    )
+    databases = (each.name for each in SchemaReader(chain.pairs).databases if not each.is_system)
+    selected = select_tables(stored, wanted, databases, " among the backup's user tables")
+    selected = [
+        each for each in selected if has_rows(each) and _table_key_ranges(each) & asked & known
     ]
-    if not backup_tables and (wanted is not None or not others):
+    if not selected and (wanted is not None or not others):
         raise UsageError(
             "nothing to restore: the backup has no table that matches the requested key range "
             "and filter; check --filter, --start-key and --end-key"
         )
+    backup_tables, skipped = _without_gaps(selected, asked, covered, allow_gaps=what.allow_gaps)
     found = SchemaReader(now.pairs)
     by_id = {table.id: table for table in found.all_tables()}
     tables = [_match_current_table(table, by_id) for table in backup_tables]
-    for table in backup_tables:
-        _check_fully_covered(table, asked, covered)
     if chain.newest[1].cluster_id not in (0, now.pd.cluster_id):
         _check_names(backup_tables, tables)
     keys = (
@@ -111,7 +116,7 @@ def find_overwrite_scope(
     names = {each.id: (each.database.name, each.name) for each in backup_tables}
     whole = {each.id: each for each in backup_tables if not _table_key_ranges(each) - asked}
     links = find_links(by_id.values(), names.keys(), whole)
-    return OverwriteScope(others | keys, tuple(tables), names, tuple(links))
+    return OverwriteScope(others | keys, tuple(tables), names, tuple(links), skipped)
 
 
 def _has_tidb_data(chain: ChainReader) -> bool:
@@ -120,13 +125,6 @@ def _has_tidb_data(chain: ChainReader) -> bool:
     It does if it has TiDB's meta keys, or if br took it as a backup of tables.
     """
     return chain.coverage.scope != ALL_KEYS or bool(SchemaReader(chain.pairs).databases)
-
-
-def _select_user_tables(chain: ChainReader, wanted: TableFilter | None) -> Iterator[TableInfo]:
-    """Yield the backup's tables that store rows and match `wanted`, without system tables."""
-    for table in chain.tables(wanted):
-        if has_rows(table) and not table.database.is_system:
-            yield table
 
 
 def _table_key_ranges(table: TableInfo) -> KeySet:
@@ -147,25 +145,27 @@ def unique_index_keys(table: TableInfo) -> KeySet:
 def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> TableInfo:
     """Return the cluster's schema for a backed-up table; raise UsageError if it is incompatible."""
     name, now = in_backup.full_name, by_id.get(in_backup.id)
-    advice_to_exclude_table = _LEAVE_OUT.format(name)
+    advice_to_exclude_table = (
+        f"exclude the table with --filter '!{private(name)}', or see docs/restore-tables.md"
+    )
     if now is None:
         name_exists = any(table.full_name.lower() == name.lower() for table in by_id.values())
         was_dropped_or_truncated = (
             "was truncated, or dropped and re-created," if name_exists else "was dropped"
         )
         raise UsageError(
-            f"table {name} {was_dropped_or_truncated} since the backup; --as-new can restore rows "
-            f"only into the original table, so {advice_to_exclude_table}"
-        )
+            f"table {private(name)} {was_dropped_or_truncated} since the backup; --as-new can "
+            f"restore rows only into the original table, so {advice_to_exclude_table}"
+        ).advising(to_export())
     if schema_change := change_between(in_backup, now):
         raise UsageError(
-            f"table {name} has a different schema than in the backup: {schema_change}; "
+            f"table {private(name)} has a different schema than in the backup: {schema_change}; "
             f"{advice_to_exclude_table}"
-        )
+        ).advising(to_export())
     if is_cached(now):
         raise UsageError(
-            f"table {name} is cached, so TiDB would not see the restored rows; first run ALTER "
-            f"TABLE {name} NOCACHE"
+            f"table {private(name)} is cached, so TiDB would not see the restored rows; first run "
+            f"ALTER TABLE {private(name)} NOCACHE"
         )
     return now
 
@@ -175,25 +175,38 @@ def _check_names(in_backup: list[TableInfo], current: list[TableInfo]) -> None:
     for old, now in zip(in_backup, current, strict=True):
         if old.full_name.lower() != now.full_name.lower():
             raise UsageError(
-                f"the backup is of another cluster, and the ID of its table {old.full_name} "
-                f"belongs to {now.full_name} here; check --pd. If it is the same table, first "
-                "give it its old name with RENAME TABLE"
+                "the backup is of another cluster, and the ID of its table "
+                f"{private(old.full_name)} belongs to {private(now.full_name)} here; check --pd. "
+                "If it is the same table, first give it its old name with RENAME TABLE"
             )
 
 
-def _check_fully_covered(table: TableInfo, asked: KeySet, covered: KeySet) -> None:
-    """Raise UsageError if only some of a table's rows and index entries would be restored."""
-    keys = _table_key_ranges(table)
-    if missing := (keys & asked) - covered:
+def _without_gaps(
+    tables: list[TableInfo], asked: KeySet, covered: KeySet, *, allow_gaps: bool
+) -> tuple[list[TableInfo], KeySet]:
+    """Return the tables that are `covered` completely, and with `allow_gaps` the others' keys.
+
+    Raise UsageError if only some of a table's rows and index entries would be restored.
+    """
+    complete, skipped = list[TableInfo](), list[TableInfo]()
+    for table in tables:
+        keys = _table_key_ranges(table)
+        if table.indexes and (keys - asked):
+            raise UsageError(
+                f"--start-key and --end-key cover only part of table {private(table.full_name)}, "
+                "whose rows and indexes must be restored together. Use --filter "
+                f"'{private(table.full_name)}' instead"
+            )
+        (skipped if (keys & asked) - covered else complete).append(table)
+    keys = KeySet.of(each for table in skipped for each in _table_key_ranges(table).ranges) & asked
+    if skipped and not (allow_gaps and complete):
+        others = [Advice("To reset only the other tables", {Flag.ALLOW_GAPS: True})]
         raise UsageError(
-            f"the backup does not have all of table {table.full_name}: keys {missing} are "
-            f"missing. Specify a different backup, or {_LEAVE_OUT.format(table.full_name)}"
-        )
-    if table.indexes and (keys - asked):
-        raise UsageError(
-            f"--start-key and --end-key cover only part of table {table.full_name}, whose rows "
-            f"and indexes must be restored together. Use --filter '{table.full_name}' instead"
-        )
+            f"the backup does not have all of table {private(skipped[0].full_name)}: keys "
+            f"{(keys & _table_key_ranges(skipped[0])) - covered} are missing. Specify a different "
+            "backup"
+        ).advising(*others if complete else (), to_export(Flag.ALLOW_GAPS))
+    return complete, keys
 
 
 def _check_keyspaces(now: Reader, asked: KeySet) -> None:

@@ -17,6 +17,7 @@ from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.br_compat import is_own
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.table_key_ranges import databases_named_in
 from bkctl.restore.cluster.damaged_tables import (
     DamageFinder,
@@ -25,7 +26,7 @@ from bkctl.restore.cluster.damaged_tables import (
     describe_table_damage,
 )
 from bkctl.restore.cluster.space import LOGGED_COPIES, stored_size
-from bkctl.restore.plan import RestorePlan, RestoreRequest
+from bkctl.restore.plan import RestorePlan, RestoreRequest, to_export
 from bkctl.restore.tidb.omissions import describe_settings, describe_users
 from bkctl.restore.tidb.progress import Digest
 from bkctl.restore.tidb.saved_statistics import SavedStatistics
@@ -33,7 +34,7 @@ from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts
-from bkctl.tidb.rewrite.rename_rules import Renames, TableName
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName, shown_name
 from bkctl.tidb.row.collations import new_collations
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader
 from bkctl.tidb.schema.repair_statements import stored_indexes
@@ -41,10 +42,13 @@ from bkctl.tidb.schema.table_info import PUBLIC, Index, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, part_of, table_prefix
 from bkctl.user_data import private
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 from bkctl.verdict.notice import Message
 
 # A store compacts earlier transactions, and drops their logs, while later ones are written.
 _MOST_UNCOMPACTED = LOGGED_COPIES * (4 << 30)
+_NOT_IN_BACKUP = "the backup does not cover its keys"
 
 
 class TableSize(Struct, frozen=True):
@@ -108,13 +112,15 @@ class BackedUpTables:
         `empty_indexes` has (table ID, index ID) for each index whose entries are not in the backup.
         """
         self._plan, self._empty_indexes = plan, empty_indexes
+        self._lost, self._absent = keys_of(plan.losses.lost), keys_of(plan.losses.absent)
+        self._allows_gaps = what.allow_gaps
         self.reader = ChainReader(plan.loaded, what.backup.cipher)
         newest, self._meta = self.reader.newest
         if self._meta.is_raw_kv or self._meta.api_version == API_V2:
             raise UsageError(
                 "cannot restore with --tidb: the backup contains RawKV or API V2 data, and --tidb "
                 "supports only TiDB tables in API V1; remove --tidb"
-            )
+            ).advising(to_export())
         self._schemas = SchemaReader(ChainReader(plan.schemas, what.backup.cipher).pairs)
         # br reads a counter from one database only, and a log's replay starts with those values.
         self._has_counters_of_br = not self._schemas.databases or not all(
@@ -133,6 +139,8 @@ class BackedUpTables:
         self.chosen = choose_tables(
             self._schemas, newest, wanted, renames, self.reader.end_ts, excluded, names
         )
+        if what.allow_gaps:
+            self._accept_gaps()
         used = {each.old_name[0] for each in self.chosen}
         self.empty_databases = {
             renames.of(e.name, "")[0]: e.document for e in self._databases if e.name not in used
@@ -141,8 +149,33 @@ class BackedUpTables:
         self.notes = {each.new_name: list[Message](each.notes) for each in self.chosen}
         self.problems = [each.unfinished for each in self._usable if each.unfinished]
         self._damage: dict[TableName, TableDamage] = {}
-        if plan.losses:
+        if self._plan.losses:
             self._examine_damage(wanted)
+
+    def _gaps(self, each: ChosenTable) -> KeySet:
+        """Return the keys of a table that the backup does not cover, except the lost ones.
+
+        A backup may be missing Regions that another store leads. One that br has taken covers
+        the tables that it lists, but a log may have gaps in them.
+        """
+        if each.refusal or not each.has_rows:
+            return NO_KEYS
+        keys, coverage = keys_of_ids(each.source_ids), self.reader.coverage
+        keys = keys - coverage.complete_keys if self._schemas.databases else keys & self._absent
+        return keys and keys - self._lost
+
+    def _accept_gaps(self) -> None:
+        """Treat the gaps in tables as damage, and leave out a table that has nothing else."""
+        plan, own = self._plan, [self._gaps(each) for each in self.chosen]
+        self.chosen = tuple(
+            replace(each, refusal=_NOT_IN_BACKUP) if gaps == keys_of_ids(each.source_ids) else each
+            for each, gaps in zip(self.chosen, own, strict=True)
+        )
+        gaps = KeySet.of(keys for each in own for keys in each.ranges)
+        holes = KeySet.of(keys for each in plan.holes for keys in each.keys.ranges)
+        absent = (Loss(keys, _NOT_IN_BACKUP) for keys in (gaps - self._absent).ranges)
+        losses = replace(plan.losses, absent=(*plan.losses.absent, *absent))
+        self._plan = replace(plan, losses=losses, uncovered=plan.uncovered | (gaps - holes))
 
     def _whole_databases(self, wanted: TableFilter) -> list[DatabaseInfo]:
         """Return the databases that both the restore's filter and the backup's select as such."""
@@ -286,22 +319,17 @@ class BackedUpTables:
     def check_covered(self) -> None:
         """Raise UsageError if the backup does not cover all keys of a selected table.
 
-        A backup may be missing Regions that another store leads. Backups taken by br always cover
-        the tables that they list. Lost keys are accepted, and so is any gap of a partial backup
-        that leaves some of a table.
+        Lost keys are accepted, and so is any gap of a partial backup that leaves some of a table.
         """
-        lost = keys_of(self._plan.losses.lost)
-        for each in self._usable if self._schemas.databases else ():
-            if self.reader.is_partial and each.new_name in self._damage:
-                continue
-            for table_id in each.source_ids if each.has_rows else ():
-                keys = table_prefix(table_id), table_prefix(table_id + 1)
-                if self.reader.not_covered(*keys) - lost:
-                    raise UsageError(
-                        f"{'.'.join(each.old_name)} is not completely covered by the backup "
-                        "(bkctl show lists the gaps), so it cannot be restored. Select other "
-                        "tables with --filter"
-                    )
+        for each in self._usable if self._schemas.databases and not self._allows_gaps else ():
+            if self._gaps(each) and not (self.reader.is_partial and each.new_name in self._damage):
+                refusal = UsageError(
+                    f"{shown_name(each.old_name)} is not completely covered by the backup (bkctl "
+                    "show lists the gaps). Use another backup, or select other tables with --filter"
+                )
+                if any(self._gaps(e) != keys_of_ids(e.source_ids) for e in self._usable):
+                    refusal.advising(way_out(Flag.ALLOW_GAPS))
+                raise refusal
 
     def plan_with_own_gaps(self) -> RestorePlan:
         """Return the plan with only the gaps that can hide a table, or rows of a selected one."""
@@ -321,9 +349,9 @@ class BackedUpTables:
             raise UsageError(
                 "cannot restore the tables: new_collations_enabled_on_first_bootstrap is "
                 f"{str(in_backup).lower()} in the backup, but {str(in_cluster).lower()} in the "
-                "cluster, so their keys are encoded differently. Export the tables as SQL with "
-                "bkctl export and load that instead"
-            )
+                "cluster, so their keys are encoded differently. Export the tables, and load that "
+                "instead"
+            ).advising(to_export())
 
 
 def physical_ids(table: Table) -> tuple[int, ...]:

@@ -51,7 +51,7 @@ from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.tablecodec import table_prefix
-from bkctl.user_data import private
+from bkctl.user_data import private, private_key
 from bkctl.verdict.notice import Notify
 from bkctl.verify.files.file import WRITE
 
@@ -95,7 +95,7 @@ class Inserter(Struct, frozen=True):
             for key, value in pairs_of(pages_at(self.stores, ts, start, end)):
                 if pairs.pop(key, value) != value:
                     raise ClusterError(
-                        f"another client has written key {private(key.hex().upper())} of table "
+                        f"another client has written key {private_key(key)} of table "
                         f"{private(table)}, which the backup has too. Stop its writes, save the "
                         "rows that you need, and drop the unfinished table"
                     )

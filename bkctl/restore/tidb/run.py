@@ -32,6 +32,7 @@ from bkctl.process import interrupts
 from bkctl.process.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
@@ -96,6 +97,7 @@ def plan_tables(request: TablesRequest) -> TablesResult:
         _, plan = stack.enter_context(planning(request.into.what))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
+        stack.enter_context(advising_skip_damaged(is_set=request.into.what.skips_damaged))
         run = _TableRestore(request, plan, stack, None)
         run.check()
         run.estimate()
@@ -128,6 +130,7 @@ def restore_tables(
         _, plan = stack.enter_context(planning(request.into.what))
         if plan.findings:
             return TablesResult(plan, findings=plan.findings)
+        stack.enter_context(advising_skip_damaged(is_set=request.into.what.skips_damaged))
         run = _TableRestore(request, plan, stack, warn)
         run.check()
         run.restore(pool, advance)

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from operator import attrgetter
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import NoSuchTableError, UsageError
+from bkctl.errors import UsageError
 from bkctl.keys import KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.read.table_key_ranges import is_excluded, tables_at_end
-from bkctl.tidb.rewrite.rename_rules import Renames, TableName, shown_name, with_new_names
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName, renaming, shown_name, with_new_names
 from bkctl.tidb.rewrite.write_rules import describe_full_counter
-from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
+from bkctl.tidb.schema.meta_reader import SYSTEM_DATABASES, Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import (
     PUBLIC,
     Column,
@@ -22,6 +23,7 @@ from bkctl.tidb.schema.table_info import (
     PartitionDefinition,
     Table,
 )
+from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
 from bkctl.tidb.values.supported_features import (
@@ -31,8 +33,7 @@ from bkctl.tidb.values.supported_features import (
 )
 from bkctl.user_data import private
 
-SYSTEM_DATABASES = ("mysql", "sys", "workload_schema")
-ALL_BUT_SYSTEM = ("*.*", *(f"!{name}.*" for name in SYSTEM_DATABASES))
+ALL_BUT_SYSTEM = ("*.*", *(f"!{name}.*" for name in sorted(SYSTEM_DATABASES)))
 """The default table filter."""
 
 
@@ -93,7 +94,7 @@ def choose_tables(
     renames: Renames,
     end_ts: int,
     excluded: KeySet,
-    databases: Iterable[str] = (),
+    databases: Collection[str] = (),
 ) -> tuple[ChosenTable, ...]:
     """Return the backup's tables that the filter `wanted` selects, with their new names.
 
@@ -105,32 +106,22 @@ def choose_tables(
     """
     read_document: Callable[[TableInfo], Document]
     if schemas.databases:
-        found = [each for each in schemas.matching(wanted) if not is_excluded(each, excluded)]
+        stored = (each for each in schemas.matching(wanted) if not is_excluded(each, excluded))
+        found = select_tables(stored, wanted, databases)
         read_document = schemas.table_info_with_counters
         schemas.read_counters(found)
     else:  # Backups taken by br have the counters in their schemas.
-        found, read_document = (
-            list(tables_at_end(schemas, newest, wanted)),
-            lambda one: one.document,
-        )
-    if not found:
-        raise NoSuchTableError(
-            f"--filter {' '.join(wanted.texts)}: no table fits this filter in the backup. "
-            "Specify tables as db.table; * is a wildcard"
-        )
+        found = select_tables(tables_at_end(schemas, newest, wanted), wanted, databases)
+        read_document = attrgetter("document")
     names = [(table.database.name, table.name) for table in found]
     whole = [(each, "") for each in {*databases} - {database for database, _ in names}]
-    wanted.check_used([*names, *whole])
     renames.check_used([*names, *whole])
-    for table in found:
-        new_database, _ = renames.of(table.database.name, table.name)
-        if table.database.is_system and new_database.lower() == table.database.name.lower():
-            name = table.database.name
-            raise UsageError(
-                f"{name}.{table.name} is a TiDB system table and cannot be restored in place. "
-                f"Restore it under another name (--rename {name}={name}_old), or exclude it "
-                f"(--filter '!{name}.*')"
-            )
+    system = (old for table, old in zip(found, names, strict=True) if table.database.is_system)
+    if same := [old for old in system if renames.of(*old)[0].lower() == old[0].lower()]:
+        raise UsageError(
+            f"{'.'.join(same[0])} is a TiDB system table and cannot be restored in place. Restore "
+            f"it under another name, or exclude it (--filter '!{same[0][0]}.*')"
+        ).advising(renaming({(database, ""): None for database, _ in same}, "old"))
     moved = {(name[0].lower(), name[1].lower()): renames.of(*name) for name in names}
     chosen = []
     for table, old_name in zip(found, names, strict=True):
@@ -165,11 +156,10 @@ def choose_tables(
 
 def _with_only_partitions(each: ChosenTable, info: TableInfo, wanted: TableFilter) -> ChosenTable:
     if not each.is_copy:
-        name = each.display_name
         raise UsageError(
-            f"table {name}: --partition restores only some of its rows, so the copy needs another "
-            f"name; add --rename {name}={name}_restored"
-        )
+            f"table {each.display_name}: --partition restores only some of its rows, so the copy "
+            "needs another name"
+        ).advising(renaming([each.old_name], "restored"))
     note = f"it has only the rows of these partitions: {private(', '.join(wanted.partitions))}"
     return replace(each, partition_ids=info.selected_ids(wanted), notes=(*each.notes, note))
 

@@ -126,7 +126,7 @@ def renaming(tables: Iterable[TableName], suffix: str, taken: Container[TableNam
             for side in sides
         )
 
-    return Advice("To restore a copy", {"rename": [private(rule(*each)) for each in names]})
+    return Advice("To restore a copy", {"rename": [rule(*each) for each in names]})
 
 
 def with_new_names(statement: str, names: Mapping[TableName, TableName]) -> str:

@@ -96,7 +96,7 @@ def test_a_damaged_backup_is_restored_into_a_cluster(made: Made, tmp_path: Path)
     made.copy_with_orders(tmp_path / "damaged").unlink()
     source = ("new", "--storage", tmp_path / "damaged", "--json")
     refused, _ = into_cluster(tmp_path / "a", *source)
-    assert (refused.code, "add --skip-damaged" in refused.stderr) == (5, True)
+    assert (refused.code, "--skip-damaged" in refused.stderr) == (5, True)
     outcome, contents = into_cluster(tmp_path / "b", *source, "--skip-damaged")
     assert (outcome.code, outcome.document["status"]) == (8, "partial")
     assert not within(contents, made.rows("orders", 0, 10))
@@ -171,8 +171,8 @@ def test_statements_are_not_changed_by_escaping_and_obey_redact(made: Made, tmp_
     assert f"x'{statement}';" in into_cluster(tmp_path / "a", *source, "--dry-run")[0].stdout
     for form in ((), ("--json",)):
         shown = into_cluster(tmp_path / "a", *source, "--dry-run", "--redact", *form)[0].stdout
-        assert "ADMIN RECOVER" in shown
-        assert "shop" not in shown
+        assert ('"sql"' if form else "  ?;") in shown
+        assert not any(each in shown for each in ("shop", statement))
 
 
 def test_a_configured_skip_damaged_applies_only_to_a_directory(made: Made, tmp_path: Path) -> None:

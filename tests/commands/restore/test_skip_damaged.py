@@ -41,7 +41,7 @@ def test_all_commands_save_the_same_keys(tmp_path: Path) -> None:
     ):
         failed = bkctl(*command, *source)
         assert failed.code == 5
-        assert "add --skip-damaged" in failed.stderr
+        assert "--skip-damaged" in failed.stderr
 
     scanned = bkctl("scan", *source, "--limit", 0, "--skip-damaged", "--json")
     restored = bkctl("restore", *source, *restore, "--skip-damaged", "--json")

@@ -106,7 +106,7 @@ def test_tables_that_the_backup_left_out_stay_as_they_are(
     assert cluster.contents() == emptied | _of(night[1]["orders"], before)
     refused = put_back(cluster, "orders", "--filter", "test.plain")
     assert refused.code == 2
-    assert "the backup has no table that matches" in refused.stderr
+    assert "no table fits this filter among the backup's user tables" in refused.stderr
 
 
 def _added(info: Json) -> None:
