@@ -26,7 +26,7 @@ from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.tables import ExportedTable, ExportedTables
 from bkctl.export.output.check_destination import split_destination
 from bkctl.export.output.destination import Destination, Wide
-from bkctl.export.output.row_files import DAMAGED, TooNarrowColumnError
+from bkctl.export.output.row_files import DAMAGED
 from bkctl.export.sources.source import Contents
 from bkctl.export.sources.task import RowExporter
 from bkctl.keys import KeyRange, KeySet
@@ -49,6 +49,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of
 from bkctl.tidb.values.decode_column import INTEGER_TYPES, MOMENTS
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
+from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Notify, routine
 
 _NUMBER = re.compile(r"\.(\d{9})(?:\d{4,})?\.\w+(?:\.\w+)?$")
@@ -294,11 +295,9 @@ def _too_narrow(result: RunResult) -> Wide:
     The result maps each table ID to column IDs.
     """
     found: dict[int, set[int]] = {}
-    for failure in result.failures:
-        if failure.kind == TooNarrowColumnError.kind and not result.cancelled:
-            for table in failure.message.split(";"):
-                table_id, *columns = map(int, table.split())
-                found.setdefault(table_id, set()).update(columns)
+    for failure in () if result.cancelled else result.failures:
+        for table_id, columns in failure.columns:
+            found.setdefault(table_id, set()).update(columns)
     return {table_id: frozenset(columns) for table_id, columns in found.items()}
 
 
@@ -313,7 +312,7 @@ def _describe_widened(table: ExportedTable, columns: Iterable[int]) -> str:
             why = "as 64-bit integers (because of values outside the column's range)"
         else:
             why = "as bytes (because of text that is not valid UTF-8)"
-        names_by_reason.setdefault(why, []).append(each.name.text)
+        names_by_reason.setdefault(why, []).append(private(each.name.text))
     details = " and ".join(f"{', '.join(names)} {why}" for why, names in names_by_reason.items())
     return (
         f"table {table.shown_name}: exporting column {details}, since the usual Parquet type "
@@ -344,7 +343,7 @@ def _counts(tables: ExportedTables, files: Sequence[BackupFile]) -> list[TableCo
 def _report(
     request: ExportRequest, contents: Contents, counts: Iterable[TableCounts], zones: ZoneSamples
 ) -> ExportReport:
-    names = {table_id: table.shown_name for table_id, table in contents.tables.by_id.items()}
+    names = {table_id: table.full_name for table_id, table in contents.tables.by_id.items()}
     exported = [each for each in contents.schemas.tables if each.physical_ids[-1] in names]
     return ExportReport(
         to=str(request.to),
@@ -354,6 +353,7 @@ def _report(
         notes=(
             *contents.schemas.notes,
             *contents.notes,
+            *contents.gaps,
             *(f"table {e.shown_name}: {note}" for e in contents.tables.tables for note in e.notes),
         ),
         remarks=tuple(_remarks(request, contents, zones)),
@@ -407,19 +407,24 @@ def _finish(
     damaged = (
         *report.damaged,
         *contents.lost,
-        *(line for text in lists for line in text.splitlines()),
+        *contents.doubted,
+        *(private(line) for text in lists for line in text.splitlines()),
     )
     if damaged:
         lines = (*damaged, *_row_lines(report))
-        destination.write(_DAMAGED_FILE, "".join(f"{line}\n" for line in lines))
+        destination.write(_DAMAGED_FILE, _stored_lines(lines))
         named.append(_DAMAGED_FILE)
     if report.left_out:
-        destination.write(_LEFT_OUT_FILE, "".join(f"{each}\n" for each in report.left_out))
+        destination.write(_LEFT_OUT_FILE, _stored_lines(report.left_out))
         named.append(_LEFT_OUT_FILE)
     map_concurrently(lambda each: destination.write(*each), texts.items())
     named += texts
     destination.finish(_metadata(report, started_at), named)
-    return replace(report, damaged=damaged)
+    return replace(report, damaged=damaged, doubted=frozenset(contents.doubted))
+
+
+def _stored_lines(lines: Iterable[object]) -> str:
+    return unmarked("".join(f"{line}\n" for line in lines))
 
 
 def _row_lines(report: ExportReport) -> Iterator[str]:

@@ -19,7 +19,7 @@ from bkctl.regions.spans import Span, subtract_spans
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_excerpt import Excerpts
-from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE, Loss
+from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
 from bkctl.source.dispatch.dispatcher import BackupRun, RangeQueue
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
@@ -141,7 +141,7 @@ def plan_chain(
     # All damage that was skipped in a log is listed, also that of system tables.
     uncertain = reader.uncertain(keys if reader.is_partial else ALL_KEYS)
     return PlannedChain(
-        ChainRef(spec, reader.backups, advice=SKIP_DAMAGED_ADVICE if salvage is None else ""),
+        ChainRef(spec, reader.backups),
         Excerpts(chain, reader.cipher),
         scope,
         files,

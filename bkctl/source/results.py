@@ -27,6 +27,23 @@ LOCKED = "key_is_locked"
 """The kind of failure of a range that a transaction lock blocks."""
 
 
+Columns = tuple[tuple[int, tuple[int, ...]], ...]
+"""Table IDs, each with the IDs of some of its columns."""
+
+
+class TooNarrowColumnError(BkctlError):
+    """An export must be repeated with wider Parquet types for `columns`.
+
+    For a table without a schema, they are the fields that were newly found in its rows.
+    """
+
+    kind = "too_narrow"
+
+    def __init__(self, columns: Columns) -> None:
+        super().__init__("some values do not fit the columns of the export's files")
+        self.columns = columns
+
+
 class RangeFailure(Struct, frozen=True):
     """A key range that could not be backed up, and the error that caused it.
 
@@ -36,6 +53,7 @@ class RangeFailure(Struct, frozen=True):
     - `is_held`: whether the cluster has said that a running transaction still blocks the range.
     - `is_host_lost`: whether the store's host is gone, so that other replicas must be read.
     - `error`: the error's class, if it is known.
+    - `columns`: those of a TooNarrowColumnError.
     """
 
     backup_range: BackupRange
@@ -46,6 +64,7 @@ class RangeFailure(Struct, frozen=True):
     is_held: bool = False
     is_host_lost: bool = False
     error: type[BkctlError] = BkctlError
+    columns: Columns = ()
 
     @property
     def host_error(self) -> type[BkctlError] | None:

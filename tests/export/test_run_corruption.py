@@ -40,7 +40,7 @@ def hurt(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_corrupt_row_is_reported_by_its_key(hurt: Path, tmp_path: Path, kind: str) -> None:
     outcome = export(tmp_path / "out", "--db", hurt, "--format", kind, code=3)
     assert "row shop.orders_r-9: " in outcome.stderr
-    assert "; pass --skip-damaged to skip corrupt rows" in outcome.stderr
+    assert "To get the readable data, run: bkctl export" in outcome.stderr
     done = export(tmp_path / "rest", "--db", hurt, "--format", kind, "--skip-damaged", code=8)
     rows = tables_in(tmp_path / "rest")["shop", "orders"]
     assert {row[0] for row in rows} == {b"%d" % each for each in range(40) if each != 7}
@@ -60,7 +60,9 @@ def test_a_corrupt_store_file_affects_only_its_own_keys(shop: Shop, tmp_path: Pa
     data[len(data) // 2] ^= 1
     file.write_bytes(data)
     at = "--db", store, "--at", shop.second
-    assert "use --skip-damaged to export" in export(tmp_path / "a", *at, code=3).stderr
+    assert (
+        "To get the readable data, run: bkctl export" in export(tmp_path / "a", *at, code=3).stderr
+    )
     done = export(tmp_path / "b", *at, "--skip-damaged", "--json", code=8).document
     assert file.name in done["damaged_rows"][0]
     found, there = tables_in(tmp_path / "b"), shop.tables(shop.second)

@@ -26,18 +26,29 @@ from bkctl.commands.options.topology import pd_of_topology, remote_workers
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
+from bkctl.commands.runtime.advice import advised_command
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.signals import stop_on_signal
-from bkctl.commands.runtime.verdict import current_gate
-from bkctl.errors import CancelledError, CorruptionError, KeyIsLockedError
+from bkctl.commands.runtime.verdict import current_verdict
+from bkctl.errors import (
+    Advice,
+    CancelledError,
+    CorruptionError,
+    DamagedBackupError,
+    KeyIsLockedError,
+    RangesFailedError,
+)
+from bkctl.regions.check import NOT_LEADER
 from bkctl.ui.metrics.outcome import Failure
-from bkctl.ui.reports.exports import export_document, print_export, without_names
-from bkctl.ui.terminal import log, redaction
+from bkctl.ui.reports.exports import export_document, print_export
+from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.decision import finished_code
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.commands.runtime.signals import Stop
@@ -79,14 +90,12 @@ Exit codes: 0 exported; 1 failure; 2 invalid option, unreadable input or --to
 is not empty, nothing was started; 3 some key ranges failed, and finished ranges
 are kept for --resume; 4 like 3, but all ranges failed because of transaction
 locks; 5 the backup is corrupt or known to be wrong; 6 another run is writing to
---to; 7 some Regions had no Raft quorum (--allow-minority); 8 rows were skipped
-(--skip-damaged) or may be wrong, or some tables have no schema or cannot be exported;
-129/130/143 interrupted.
+--to; 7 some Regions had no Raft quorum (--allow-minority); 8 rows are missing
+(--allow-gaps, --skip-damaged) or may be wrong, or some tables have no schema or
+cannot be exported; 129/130/143 interrupted.
 """
 
-_FAILED, _LOCKED, _DAMAGED, _MINORITY, _PARTIAL = 3, 4, 5, 7, 8
 _MAX_SHOWN = 50
-_SALVAGE_HINT = "use --skip-damaged to export all data that can still be read"
 _EMPTY = "the export is empty: no rows exist at the selected time; check --at and --filter"
 
 
@@ -132,6 +141,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
             if is_from_stores
             else open_chain_contents(options, request, destination, stop)
         ) as contents:
+            current_verdict().admit(contents.gaps)
             replay_seconds = time.monotonic() - opened_at if options.log_backup.log_url else 0.0
             report = _write(options, request, contents, destination, executor, hosts, stop)
             report = replace(report, seconds=round(report.seconds + replay_seconds, 3))
@@ -140,6 +150,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
         raise CancelledError(
             stop.signum, "to continue the export, run the same command with --resume"
         )
+    _advise(ctx, ctx.params["to"], report)
     if code := exit_code(report):
         raise typer.Exit(code)
 
@@ -230,20 +241,34 @@ def exit_code(report: ExportReport) -> int:
     """
     kinds = {failure.kind for failure in report.failures}
     if kinds == {KeyIsLockedError.kind}:
-        return _LOCKED
+        return KeyIsLockedError.exit_code
     if kinds:
-        return _DAMAGED if CorruptionError.kind in kinds and report.backups else _FAILED
-    if report.damaged or report.left_out or report.unfinished:
-        return _PARTIAL
-    return _MINORITY if report.minority else 0
+        is_damaged = CorruptionError.kind in kinds and report.backups
+        return (DamagedBackupError if is_damaged else RangesFailedError).exit_code
+    is_partial = bool(report.damaged or report.left_out or report.unfinished)
+    return finished_code(is_partial=is_partial, has_minority=bool(report.minority))
+
+
+def _advise(ctx: typer.Context, to: str, report: ExportReport) -> None:
+    """Print the command that exports what is readable in the failed key ranges of `report`."""
+    kinds = {failure.kind for failure in report.failures}
+    values: dict[str, object] = {"allow_minority": True} if NOT_LEADER in kinds else {}
+    if is_damaged := any(failure.is_damage for failure in report.failures):
+        values[Flag.SKIP_DAMAGED] = True
+    if any(not ctx.params[name] for name in values):
+        if not report.is_planned:  # An export cannot be resumed with other settings.
+            place, *query = to.partition("?")
+            values |= {"to": f"{place.rstrip('/')}-readable{''.join(query)}", "resume": None}
+        advice = Advice("To get the readable data", values)
+        log.error("notice", f"{advice.purpose}, run: {advised_command(ctx, advice)}")
+    if is_damaged and not report.backups:
+        log.info("notice", doctor_advice())
 
 
 def print_report(report: ExportReport, *, as_json: bool) -> None:
     """Print an export's result or plan, log its warnings, and record it for hooks and metrics."""
-    if redaction.is_on():
-        report = without_names(report)
     _warn(report)
-    document = current_gate().verdict.fields() | export_document(report) | cross_check_fields()
+    document = current_verdict().fields() | export_document(report) | cross_check_fields()
     tasks.record_result(
         document,
         files=sum(table.files for table in report.tables),
@@ -282,7 +307,5 @@ def _warn(report: ExportReport) -> None:
         log.error("range_failed", f"{kind}: {message}", kind=kind)
     if len(reasons) > _MAX_SHOWN:
         log.error("range_failed", f"and {len(reasons) - _MAX_SHOWN:,} more (see --json)")
-    if not report.backups and any(kind == CorruptionError.kind for kind, _ in reasons):
-        log.info("notice", f"{_SALVAGE_HINT}. {doctor_advice()}")
     if report.is_whole and not report.rows and not report.left_out:
         log.warning("empty", _EMPTY)

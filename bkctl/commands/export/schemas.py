@@ -15,7 +15,7 @@ from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.store import SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.verdict import current_gate
-from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.errors import Advice, BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import SchemaSource
@@ -63,7 +63,17 @@ def read_schemas(
     if not found.schemas.tables:
         raise UsageError(
             f"--schemas-from {found.origin}: it has no TiDB schemas; specify another backup or "
-            "store, or export rows by table ID with --skip-damaged instead"
+            "store"
+        ).advising(
+            Advice(
+                "To export rows by table ID",
+                {
+                    "skip_damaged": True,
+                    "schemas_from": None,
+                    "schemas_backup": None,
+                    "tables": None,
+                },
+            )
         )
     return found
 

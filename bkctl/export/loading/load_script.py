@@ -38,6 +38,7 @@ from bkctl.tidb.schema.partial_indexes import NO_INDEX
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, Column, Table
 from bkctl.tidb.values import decode_column as kinds
 from bkctl.tidb.values.table_decoder import data_columns
+from bkctl.user_data import unmarked
 
 ZoneSamples = Mapping[str, Sequence[str]]
 """Maps the stems of tables to SQL conditions that hold in the time zone of their writers."""
@@ -361,7 +362,7 @@ def _lacks_primary_key(model: Table) -> bool:
 
 
 def _create(table: ExportedTable, file: str) -> str:
-    return _command("create", quoted(table.database), table.shown_name, file)
+    return _command("create", quoted(table.database), table.full_name, file)
 
 
 def _if_wanted(table: ExportedTable, *commands: str) -> str:
@@ -370,7 +371,7 @@ def _if_wanted(table: ExportedTable, *commands: str) -> str:
     The code skips the commands if the script's `--table` option does not select `table`. Otherwise
     it runs them in order, and stops at the first failure.
     """
-    return " &&\n  ".join((_command("wanted", table.shown_name), *commands, "finished"))
+    return " &&\n  ".join((_command("wanted", table.full_name), *commands, "finished"))
 
 
 def _table_commands(
@@ -387,7 +388,7 @@ def _table_commands(
     """
     schema_file = schemas.table_files.get(table.stem)
     if schema_file is None:
-        yield _command("fail", f"cannot create {table.shown_name}: it has no schema file")
+        yield _command("fail", f"cannot create {table.full_name}: it has no schema file")
         return
     yield _create(table, schema_file)
     if table.model.view is not None or table.model.sequence is not None:
@@ -398,7 +399,7 @@ def _table_commands(
         for is_tidb in (False, True)
     ]
     rows = str(sum(file.total_kvs for file in files))
-    arguments = quoted(table.database), table.shown_name, rows, _count_query(table), *statements
+    arguments = quoted(table.database), table.full_name, rows, _count_query(table), *statements
     rules = WriteRules(table.model)
     lenient = f"SET {MODE_VARIABLE} = '{rules.lenient_mode}'; " * rules.needs_lenient_mode
     if files:
@@ -416,10 +417,10 @@ def _table_commands(
         yield _command("compare", *arguments[:2], query, *map(str, sums), remedy)
     if table.model.cache_table_status:
         remedy = f"ALTER TABLE {quoted(table.database, table.name)} CACHE"
-        warning = _command("warn", f"table {table.shown_name} is no longer cached; run: {remedy}")
+        warning = _command("warn", f"table {table.full_name} is no longer cached; run: {remedy}")
         yield f'{{ [ "$is_tidb" = 0 ] || {warning}; }}'
     for variable, problem in _needed_features(table.model):
-        report = _command("lacks", f"table {table.shown_name}: {problem}.")
+        report = _command("lacks", f"table {table.full_name}: {problem}.")
         yield f'{{ [ "${variable}" = 1 ] || {report}; }}'
     if table.unfinished:
         yield _command("differs", f"{table.unfinished}.")
@@ -441,14 +442,14 @@ def _zone_commands(
     request: ExportRequest, table: ExportedTable, rules: WriteRules, samples: Sequence[str] | None
 ) -> Iterator[str]:
     """Yield the commands of `load.sh` that choose or check the time zone of a table's load."""
-    note = f"{describe_time_zone(request, table)}."
+    note = f"{unmarked(describe_time_zone(request, table))}."
     is_csv, zone = request.files.file_format == "csv", sql_time_zone(request.files.time_zone)
     if samples:
         setting = f"SET time_zone = {string_literal(zone) if is_csv else SERVER_ZONE}"
         settings = f"SET sql_mode = '{rules.lenient_mode}'; "
         settings += f"{setting if is_csv else for_tidb(setting)};"
         query = f"SELECT {' + '.join(f'(({each}) IS TRUE)' for each in samples)} AS matches;"
-        arguments = table.shown_name, str(len(samples)), settings, query, note
+        arguments = table.full_name, str(len(samples)), settings, query, note
         if is_csv:
             yield _command(
                 "check_zone", *arguments, "the CSV files", "Export it with --format sql."
@@ -522,7 +523,7 @@ def _changed_values(
     names = {each.id: each.name.text for each in table.model.columns}
     for risk, column_id in sorted(load_risks.unpacked(file.content for file in files)):
         name = names[column_id]
-        report = _command("differs", f"table {table.shown_name}, column {name}: {_CHANGES[risk]}.")
+        report = _command("differs", f"table {table.full_name}, column {name}: {_CHANGES[risk]}.")
         if risk is Risk.UTF8_IN_LATIN1:
             yield f'{{ [ "$is_tidb" = 1 ] || {report}; }}'
         elif risk is Risk.TYPED_JSON and not is_csv:

@@ -43,6 +43,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.schema.sequences import last_value
 from bkctl.tidb.schema.table_info import Table
 from bkctl.tidb.values.decode_column import VECTOR
+from bkctl.user_data import private
 
 _HEAD = (
     "/*!40101 SET NAMES utf8mb4*/;\n"
@@ -165,7 +166,7 @@ class SchemaFiles:
             return table.model
         self.notes.append(
             f"table {table.shown_name}: the exported CREATE TABLE omits the indexes "
-            f"{', '.join(lost)}, because they require TiFlash; add them after the load"
+            f"{private(', '.join(lost))}, because they require TiFlash; add them after the load"
         )
         return table.model.without_columnar_indexes()
 

@@ -8,6 +8,7 @@ from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.source.results import RangeFailure
+from bkctl.user_data import private
 from bkctl.verdict.notice import Message
 
 
@@ -29,7 +30,7 @@ class LeftOutTable(Struct, frozen=True):
     reason: str
 
     def __str__(self) -> str:
-        return f"table {self.database}.{self.table} is not exported: {self.reason}"
+        return f"table {private(f'{self.database}.{self.table}')} is not exported: {self.reason}"
 
 
 class ExportReport(Struct, frozen=True):
@@ -42,6 +43,7 @@ class ExportReport(Struct, frozen=True):
     - `notes`: warnings for the user.
     - `remarks`: lines of the summary, which need no action.
     - `damaged`: descriptions of the corrupt rows that were skipped.
+    - `doubted`: those of them that instead describe uncertain keys, which were exported.
     - `backups`: the names of the source backups; empty if stores were read.
     - `minority`: the IDs of the Regions for which the stores read have no Raft quorum.
     - `left_out`: the tables that bkctl cannot export. They do not make the export incomplete.
@@ -69,6 +71,7 @@ class ExportReport(Struct, frozen=True):
     read_on: ReadPlace | None = None
     unfinished: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
+    doubted: frozenset[str] = frozenset()
 
     @property
     def is_whole(self) -> bool:

@@ -33,6 +33,7 @@ from bkctl.tidb.values.supported_features import (
     read_supported_model,
 )
 from bkctl.tidb.values.table_decoder import data_columns
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -83,9 +84,14 @@ class ExportedTable(Struct, frozen=True):
         return bool(self.ids) and not data_columns(self.model)
 
     @property
-    def shown_name(self) -> str:
-        """The table's name as `database.table`, for messages."""
+    def full_name(self) -> str:
+        """The table's name as `database.table`."""
         return f"{self.database}.{self.name}"
+
+    @property
+    def shown_name(self) -> str:
+        """The table's name for messages, marked as user data."""
+        return private(self.full_name)
 
     @property
     def stem(self) -> str:
@@ -196,8 +202,8 @@ def chosen_tables(
     ]
     if wanted is not None and not selected:
         raise NoSuchTableError(
-            f"--filter {' '.join(wanted.texts)}: no table fits this filter. Specify tables as "
-            "db.table; * is a wildcard"
+            f"--filter {private(' '.join(wanted.texts))}: no table fits this filter. Specify "
+            "tables as db.table; * is a wildcard"
         )
     if wanted is not None:
         wanted.check_used((info.database.name, info.name) for info in selected)
@@ -216,7 +222,7 @@ def chosen_tables(
     for info, model in supported:
         table = _exported(info, model, models, check_names.setdefault(info.database.id, set()))
         if wanted is not None and wanted.partitions:
-            note = f"only these partitions are exported: {', '.join(wanted.partitions)}"
+            note = f"only these partitions are exported: {private(', '.join(wanted.partitions))}"
             table = replace(table, ids=info.selected_ids(wanted), remarks=(*table.remarks, note))
         yield info, table
 
@@ -299,8 +305,8 @@ def with_loadable_foreign_keys(
             continue
         constraint = foreign_key_clause(key, quoted(database, key.table.text))
         notes.append(
-            f"foreign key {key.name.text!a} is left out, because {why}, run: "
-            f"ALTER TABLE {quoted(*name)} ADD {constraint}"
+            f"foreign key {private(ascii(key.name.text))} is left out, because {why}, run: "
+            f"ALTER TABLE {private(f'{quoted(*name)} ADD {constraint}')}"
         )
     return replace(table, fk_info=kept), notes
 

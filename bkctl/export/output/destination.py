@@ -27,6 +27,7 @@ from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_l
 from bkctl.repository.locking.owner import parse_holder
 from bkctl.source.checkpoints import claim_info, keep_finished
 from bkctl.storage.base import Storage
+from bkctl.user_data import private
 from bkctl.verdict.notice import Notify
 
 _COMMAND = "export"
@@ -111,8 +112,8 @@ class Destination:
             return False
         if META_NAME in present or not self.saved_settings():
             raise UsageError(
-                f"{self.where}: the directory is not empty ({min(present)}); specify a new or "
-                "empty directory with --to for the export"
+                f"{self.where}: the directory is not empty ({private(min(present))}); specify a "
+                "new or empty directory with --to for the export"
             )
         if not resumes:
             raise UsageError(
@@ -133,9 +134,12 @@ class Destination:
         for name in dict.fromkeys([*settings, *saved]):
             if saved.get(name) != settings.get(name):
                 label = _SETTING_LABELS.get(name, f"--{name.replace('_', '-')}")
+                was, now = _text(saved.get(name)), _text(settings.get(name))
+                if name in ("filter", "partition"):
+                    was, now = private(was), private(now)
                 raise UsageError(
                     f"{self.where}: cannot resume the export: it was started with {label} "
-                    f"{_text(saved.get(name))}, but this run has {_text(settings.get(name))}. Use "
+                    f"{was}, but this run has {now}. Use "
                     "the original settings, or specify another directory with --to"
                 )
 
@@ -190,9 +194,9 @@ class Destination:
         found = {info.name for info in self.backup_dir.list_files()}
         if missing := sorted(wanted - found):
             raise StorageError(
-                f"{self.where}: cannot complete the export: {missing[0]} is gone, although the "
-                "export wrote this file. Check whether another process deletes files in this "
-                "directory"
+                f"{self.where}: cannot complete the export: {private(missing[0])} is gone, "
+                "although the export wrote this file. Check whether another process deletes files "
+                "in this directory"
             )
         if self._lock is not None:
             self._lock.check()

@@ -15,7 +15,7 @@ import numpy as np
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.strings import ByteStrings, Mask, gather
-from bkctl.errors import BkctlError, CorruptionError, LowSpaceError
+from bkctl.errors import CorruptionError, LowSpaceError
 from bkctl.export.formats import load_risks
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows, SqlRows
@@ -44,11 +44,13 @@ from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.consumer import PendingFile, RangeScan
+from bkctl.source.results import TooNarrowColumnError
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
+from bkctl.user_data import private, unmarked
 
 if TYPE_CHECKING:
     from bkctl.export.model.settings import ExportSettings
@@ -60,17 +62,6 @@ _BATCH_BYTES = 16 << 20
 _INT_HANDLE_SIZE = 8
 _FEW_DAMAGED = 4
 _MARK, _LEAST_MARK = 9, 0xF7
-
-
-class TooNarrowColumnError(BkctlError):
-    """An error raised when column values do not fit their Parquet types.
-
-    The table must then be exported again with more permissive types. The message is the table ID
-    followed by the column IDs. For tables without a schema, it has the newly found fields instead
-    of column IDs, and semicolons between the tables.
-    """
-
-    kind = "too_narrow"
 
 
 class RowFiles:
@@ -150,12 +141,8 @@ class RowFiles:
         The position is within the write CF records `entries`. Raise the error if it is not about
         one of these records, or if --skip-damaged is not set.
         """
-        if error.raw_key is None:
+        if error.raw_key is None or not self._skips_damaged:
             raise error
-        if not self._skips_damaged:
-            advised = CorruptionError(f"{error}; pass --skip-damaged to skip corrupt rows")
-            advised.raw_key = error.raw_key
-            raise advised from None
         prefix = DATA_PREFIX + encode(error.raw_key)
         row = bisect_left(range(len(entries)), prefix, key=entries.keys.__getitem__)
         if row == len(entries) or not entries.keys[row].startswith(prefix):
@@ -175,8 +162,8 @@ class RowFiles:
 
     def finish(self) -> list[PendingFile]:
         if self._new_fields:
-            found = ((table_id, *fields) for table_id, fields in self._new_fields.items())
-            raise TooNarrowColumnError(";".join(" ".join(map(str, each)) for each in found))
+            found = ((table_id, tuple(fields)) for table_id, fields in self._new_fields.items())
+            raise TooNarrowColumnError(tuple(found))
         self._save()
         if self._damaged:
             self._save_damaged()
@@ -243,11 +230,10 @@ class RowFiles:
                     break
                 self._write_rows(table, rows, memory)
             except DamagedRowError as e:
-                row_and_reason = f"{_row_name(table, raw_keys[e.row])}: {e}"
+                row_and_reason = f"{private(_row_name(table, raw_keys[e.row]))}: {e}"
                 if not self._skips_damaged:
                     error = CorruptionError(
-                        f"row {row_and_reason}; this table row cannot be exported; "
-                        "pass --skip-damaged to skip corrupt rows"
+                        f"row {row_and_reason}; this table row cannot be exported"
                     )
                     error.raw_key = raw_keys[e.row]
                     raise error from None
@@ -282,8 +268,7 @@ class RowFiles:
         try:
             self._file.write(rows)
         except TooNarrowError as e:
-            ids = " ".join(map(str, (table.model.id, *e.column_ids)))
-            raise TooNarrowColumnError(ids) from None
+            raise TooNarrowColumnError(((table.model.id, tuple(e.column_ids)),)) from None
         except NewFileError:
             self._save()
             self._file = self._begin(table)
@@ -367,7 +352,7 @@ class _List:
 
     def __init__(self, output: OutputFile, lines: list[str]) -> None:
         self._output = output
-        output.write("".join(f"{line}\n" for line in lines).encode())
+        output.write(unmarked("".join(f"{line}\n" for line in lines)).encode())
         self.plain_bytes = output.size
 
     def finish(self, *, sync: bool) -> FinishedSst:
@@ -411,7 +396,7 @@ def _row_name(table: ExportedTable, raw_key: bytes) -> str:
     handle_text = handle.hex().upper()
     if len(handle) == _INT_HANDLE_SIZE:
         handle_text = str(int.from_bytes(handle, "big") - (1 << 63))
-    return f"{table.shown_name}{'/' if part else ''}{part}_r{handle_text}"
+    return f"{table.full_name}{'/' if part else ''}{part}_r{handle_text}"
 
 
 def _is_row_in_table(raw_key: bytes, table_id: int) -> bool:

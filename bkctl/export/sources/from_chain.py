@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import Advice, DamagedBackupError
 from bkctl.export.model.request import PIECE_SIZE, ExportRequest
 from bkctl.export.model.schemas import Schemas, schemas_at_end
 from bkctl.export.model.tables import ExportedTables
@@ -23,12 +23,14 @@ from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.gate import ReadGate
-from bkctl.repository.read.lost_keys import Loss, TablesByKey, advising_skip_damaged
+from bkctl.repository.read.lost_keys import Loss, TablesByKey
 from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.source.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, table_of
-from bkctl.verdict.notice import routine
+from bkctl.user_data import private
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -51,12 +53,11 @@ class ChainContents(Contents):
 
         Raise UsageError if the chain does not have the requested data, and the errors of `gate`.
         """
-        self._spec, self._request, self._reader = spec, request, reader
+        self._reader = reader
         meta, is_raw = reader.newest[1], reader.newest[1].is_raw_kv
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
-        with advising_skip_damaged(is_set=salvage is not None):
-            read_own = Schemas if is_raw else partial(schemas_at_end, schema_reader, request.tables)
-            schemas = choose_schemas(request, read_own, meta.cluster_id, reader.end_ts)
+        read_own = Schemas if is_raw else partial(schemas_at_end, schema_reader, request.tables)
+        schemas = choose_schemas(request, read_own, meta.cluster_id, reader.end_ts)
         is_own = not is_raw and request.borrowed is None
         # Without a filter of its own, an export has the tables that the backup's filter selected.
         self._excluded = reader.coverage.excluded if is_own and request.tables is None else NO_KEYS
@@ -70,27 +71,21 @@ class ChainContents(Contents):
         if lost_schemas and request.tables is not None and not schemas.has_tables:
             raise DamagedBackupError(
                 "--filter: cannot select tables, because TiDB's schemas are lost "
-                f"({lost_schemas[0].reason}) and backupmeta has none; omit --filter"
-            )
+                f"({lost_schemas[0].reason}) and backupmeta has none"
+            ).advising(Advice("To export the rows by table ID", {"tables": None}))
         self.tables, self.databases = tables_to_export(
             schemas, request, is_raw=is_raw, api_version=meta.api_version
         )
         self.schemas, self.backups = schemas, reader.backups
         reader.admit(gate, spec, self.tables.keys | SCHEMA_KEYS if is_own else self.tables.keys)
         self.minority = tuple(sorted(gate.verdict.minority))
-        gaps = list(self._gaps(reader))
-        # The keys outside of the backup's own range are not lost, and need --allow-gaps.
-        if (
-            gaps
-            and not reader.chain.is_temporary
-            and reader.not_covered(b"", b"") & self.tables.keys
-        ):
-            lacks = f"the export lacks the keys that backup {reader.backups[-1]} does not have"
-            gate.doubt("gaps", f"{lacks}; use another backup for them")
-        self.notes = [*reader.warnings, *gaps]
+        self._check_gaps(_gaps(self.tables, self._missing(reader), reader.backups[-1]), request)
+        self.notes = list(reader.warnings)
         if self._excluded:
             scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
-            self.notes.append(routine(f"backup {reader.backups[-1]} has only {scope.describe()}"))
+            self.notes.append(
+                routine(f"backup {reader.backups[-1]} has only {private(scope.describe())}")
+            )
         unknown = (
             Loss(each.keys, f"{each.reason}; tables whose schemas were in these keys are unknown")
             for each in lost_schemas
@@ -102,11 +97,11 @@ class ChainContents(Contents):
             work_dir=request.work_dir,
         )
         self.notes += [] if salvage is None else salvage.warnings
-        names = TablesByKey({id_: table.shown_name for id_, table in self.tables.by_id.items()})
-        self.lost = tuple(
-            names.describe(Loss(each.keys, each.reason), what)
-            for what, ranges in (("keys", source.lost), ("uncertain keys", source.uncertain))
-            for each in ranges
+        names = TablesByKey({id_: table.full_name for id_, table in self.tables.by_id.items()})
+        self.lost = tuple(names.describe(Loss(e.keys, e.reason)) for e in source.lost)
+        self.doubted = tuple(
+            names.describe(Loss(each.keys, each.reason), "uncertain keys")
+            for each in source.uncertain
         )
         older = chain_damage(reader.chain).within(self.tables.keys | SCHEMA_KEYS).older
         self.lost += tuple(names.describe(each, "older keys") for each in older)
@@ -123,27 +118,13 @@ class ChainContents(Contents):
     def sample_zones(self, is_cancelled: Callable[[], bool]) -> dict[str, list[str]]:
         return sample_zones(self._reader, self.tables.tables, self.notes.append, is_cancelled)
 
-    def _gaps(self, reader: ChainReader) -> Iterator[str]:
-        """Yield a message for each table or key range to export that the backup chain is missing.
-
-        Raise UsageError instead, unless `--allow-gaps` is set.
-        """
+    def _missing(self, reader: ChainReader) -> KeySet:
+        """Return the keys to export that the backup chain does not have."""
         wanted = (self.tables.keys & reader.coverage.scope) - self._excluded
         if reader.newest[1].is_raw_kv:
             # RawKV data has no tables that could reach beyond the backup's own key range.
             wanted &= reader.chain.links[-1].window
-        missing = wanted - reader.coverage.complete_keys
-        gap_messages = list(_describe_gaps(self.tables, missing, reader.backups[-1]))
-        if gap_messages and not self._request.allow_gaps:
-            count_of_others = (
-                f" (and {len(gap_messages) - 1:,} more)" if len(gap_messages) > 1 else ""
-            )
-            filter_advice = "select other tables with --filter, or " if self.tables.tables else ""
-            raise UsageError(
-                f"{self._spec}: {gap_messages[0]}{count_of_others}; "
-                f"{filter_advice}pass --allow-gaps to export the available data"
-            )
-        yield from gap_messages
+        return wanted - reader.coverage.complete_keys
 
 
 @contextlib.contextmanager
@@ -185,11 +166,12 @@ def _without_tables(schemas: Schemas, excluded: KeySet) -> Schemas:
     return replace(schemas, tables=tables, databases=databases)
 
 
-def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[str]:
-    """Yield messages that describe the key ranges missing from a backup.
+def _gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iterator[Notice]:
+    """Yield a notice for each table with `missing` keys, and one for all other such keys."""
 
-    There is one message per affected table, and one for all keys outside these tables.
-    """
+    def notice(what: str, keys: KeySet) -> Notice:
+        return Notice(Kind.NOT_IN_BACKUP, {"what": what, "backup": backup}, keys)
+
     others, table_gaps = list[KeyRange](), dict[str, list[KeyRange]]()
     for keys in missing.ranges:
         table = tables.by_id.get(table_of(keys.start_key) or 0)
@@ -201,6 +183,6 @@ def _describe_gaps(tables: ExportedTables, missing: KeySet, backup: str) -> Iter
                 KeySet.of(KeyRange(each.prefix, each.end) for each in parts).ranges
             )
             what = "none of its rows are" if is_all else f"keys {KeySet(tuple(gaps))} are not"
-            yield f"table {table.shown_name}: {what} in backup {backup}"
+            yield notice(f"table {table.shown_name}: {what}", KeySet(tuple(gaps)))
     if others:
-        yield f"keys {KeySet(tuple(others))} are not in backup {backup}"
+        yield notice(f"keys {KeySet(tuple(others))} are not", KeySet(tuple(others)))

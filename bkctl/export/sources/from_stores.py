@@ -10,14 +10,14 @@ from functools import partial
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts, is_in_future
-from bkctl.errors import BkctlError, GcPassedError, RangesFailedError, UsageError
+from bkctl.errors import Advice, BkctlError, GcPassedError, UsageError
 from bkctl.export.loading.placement_policy import policies_of
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas, read_schemas
 from bkctl.export.output.check_destination import check_apart_from_stores
 from bkctl.export.sources.schema_choice import choose_schemas
 from bkctl.export.sources.source import Contents, tables_to_export
-from bkctl.keys import KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS
 from bkctl.raft.stores import Stores
 from bkctl.regions.spans import Span
@@ -49,6 +49,8 @@ from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS, table_of
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 
 _Peek = Callable[..., contextlib.AbstractContextManager[SchemaReader]]
 _RAW_KEYS = DATA_PREFIX + b"r"
@@ -99,13 +101,12 @@ class StoreContents(Contents):
             scope = replace(scope, keys=self.tables.keys)
         reading = replace(source.reading(scope), may_omit=request.skips_damaged)
         read = source.plan(reading, found)
-        self._planned_losses = self.lost = (
-            *self._lost(read.lost),
-            *self._lost(read.uncertain, "uncertain keys"),
-            *_damaged_schemas(found.regions, stores, scope),
-        )
-        self.notes += read.repairs
-        self.notes += [*read.notes, *self._gaps(read.cover.uncovered, request)]
+        lost_schemas, doubted_schemas = _damaged_schemas(found.regions, stores, scope)
+        self.lost = (*self._lost(read.lost), *lost_schemas)
+        self.doubted = (*self._lost(read.uncertain, "uncertain keys"), *doubted_schemas)
+        self._planned = self.lost, self.doubted
+        self.notes += [*read.repairs, *read.notes]
+        self._check_gaps(self._gaps(read.cover.uncovered), export)
         self.minority, self._stores = read.minority, reading.stores
         self.source = PlannedStores(reading, with_store_states(reading, read))
         self.settings = {
@@ -128,11 +129,8 @@ class StoreContents(Contents):
         that are later than this machine's clock.
         """
         result = self.source.scan(output, finished, context)
-        self.lost = (
-            *self._planned_losses,
-            *self._lost(result.lost),
-            *self._lost(result.uncertain, "uncertain keys"),
-        )
+        self.lost = (*self._planned[0], *self._lost(result.lost))
+        self.doubted = (*self._planned[1], *self._lost(result.uncertain, "uncertain keys"))
         self.notes += [each for each in dict.fromkeys(result.repairs) if each not in self.notes]
         if self._is_now and not result.cancelled:
             check_clock(self._stores, self.source.scope.end_ts, result.newest_ts)
@@ -145,33 +143,16 @@ class StoreContents(Contents):
             prefix = "" if table is None else f"table {table.shown_name}: "
             yield f"{prefix}{what} {KeySet((each.keys,))}: {each.reason}"
 
-    def _gaps(self, uncovered: tuple[UncoveredKeys, ...], request: SourceRequest) -> Iterator[str]:
-        """Yield a message for each table or key range to export that the stores are missing.
-
-        Raise RangesFailedError instead, unless `--allow-gaps` is set.
-        """
-        lines: dict[str, None] = {}
+    def _gaps(self, uncovered: Iterable[UncoveredKeys]) -> Iterator[Notice]:
+        """Yield a notice for each table or key range to export that the stores are missing."""
+        found: dict[tuple[str, str], list[KeyRange]] = {}
         for each in uncovered:
-            table = self.tables.by_id.get(table_of(each.keys.start_key) or 0)
-            if table is None:
-                lines[
-                    (f"keys {KeySet((each.keys,))} are not in the specified stores: {each.reason}")
-                ] = None
-            else:
-                lines[
-                    (
-                        f"table {table.shown_name}: some of its rows are not in the specified "
-                        f"stores: {each.reason}"
-                    )
-                ] = None
-        if lines and not request.allow_gaps:
-            first_gap_message = next(iter(lines))
-            count_of_others = f" (and {len(lines) - 1:,} more)" if len(lines) > 1 else ""
-            raise RangesFailedError(
-                f"{first_gap_message}{count_of_others}; "
-                "pass --allow-gaps to export the available data"
-            )
-        yield from lines
+            what = f"keys {KeySet((each.keys,))}"
+            if table := self.tables.by_id.get(table_of(each.keys.start_key) or 0):
+                what = f"table {table.shown_name}: some of its rows"
+            found.setdefault((what, each.reason), []).append(each.keys)
+        for (what, reason), keys in found.items():
+            yield Notice(Kind.NOT_IN_STORES, {"what": what, "reason": reason}, KeySet.of(keys))
 
 
 def _read_schemas(peek: _Peek, stores: Stores, scope: Scope, wanted: TableFilter | None) -> Schemas:
@@ -182,22 +163,25 @@ def _read_schemas(peek: _Peek, stores: Stores, scope: Scope, wanted: TableFilter
         return read_schemas(schemas, wanted)
 
 
-def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> Iterator[str]:
-    """Yield a message for each lost or uncertain part of TiDB's schemas.
+def _damaged_schemas(regions: Regions, stores: Stores, scope: Scope) -> tuple[list[str], list[str]]:
+    """Return messages for the lost parts of TiDB's schemas, and for the uncertain ones.
 
     An export does not read the rows of a table whose definition is missing, so it has to say so.
     """
+
+    def describe(what: str, ranges: Sequence[UncoveredKeys]) -> list[str]:
+        return [
+            f"TiDB's schemas: {what} {KeySet((each.keys,))}: tables may be missing or have "
+            f"outdated definitions: {each.reason}"
+            for each in disjoint_lost_keys(ranges, SCHEMA_KEYS)
+        ]
+
     found = regions.assignment
     if found is None or not regions.skips_damaged or scope.is_raw:
-        return
-    if may_have_schemas_in(stores) or scope.keys is not None:
-        unreported = SCHEMA_KEYS
-        for what, ranges in (("keys", found.lost), ("uncertain keys", found.uncertain)):
-            for each in disjoint_lost_keys(ranges, unreported):
-                yield (
-                    f"TiDB's schemas: {what} {KeySet((each.keys,))}: tables may be missing or have "
-                    f"outdated definitions: {each.reason}"
-                )
+        return [], []
+    if not may_have_schemas_in(stores) and scope.keys is None:
+        return [], []
+    return describe("keys", found.lost), describe("uncertain keys", found.uncertain)
 
 
 @contextlib.contextmanager
@@ -245,8 +229,8 @@ def check_mode(stores: Stores, scope: Scope) -> Iterator[str]:
     )
     if not has_transactions and has_values:
         raise UsageError(
-            f"{stores.path}: the store has only RawKV data and no transactional data; add --raw"
-        )
+            f"{stores.path}: the store has only RawKV data and no transactional data"
+        ).advising(Advice("To export that", {"raw": True}))
     if has_values and scope.api_version == API_V2:
         yield (
             f"{stores.path}: the store may also have RawKV data; export that separately with --raw"

@@ -8,8 +8,10 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import (
+    Advice,
     BkctlError,
     CancelledError,
+    DamagedBackupError,
     KeyIsLockedError,
     ShortageError,
     SourceError,
@@ -19,6 +21,8 @@ from bkctl.errors import (
 )
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import BorrowedSchemas, Schemas
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 _BORROW = "take the schemas from a backup or another store with --schemas-from"
 
@@ -44,10 +48,11 @@ def choose_schemas(
         if request.tables is not None or not (
             request.skips_damaged or (is_gap and request.allow_gaps)
         ):
-            option = "--allow-gaps" if is_gap else "--skip-damaged"
-            unfiltered = "" if request.tables is None else " and without --filter"
-            by_id = f"export rows by table ID with {option}{unfiltered}"
-            e.args = (f"{e}. You can also {_BORROW}, or {by_id}",)
+            option = Flag.ALLOW_GAPS if is_gap else Flag.SKIP_DAMAGED
+            e.args = (f"{e}. You can also {_BORROW}",)
+            if request.tables is not None and isinstance(e, DamagedBackupError):
+                e.advising(way_out(option))  # The schemas in backupmeta may serve instead.
+            e.advising(Advice("To export rows by table ID", {option.value: True, "tables": None}))
             raise
         note = (
             f"{e}. Without TiDB's schemas, rows are exported by table ID; to get table and column "

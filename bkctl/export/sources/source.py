@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -17,7 +17,9 @@ from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.results import RunResult
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
-from bkctl.verdict.notice import Message
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Flag
+from bkctl.verdict.notice import Message, Notice
 
 
 class Contents:
@@ -27,7 +29,8 @@ class Contents:
     - `schemas`: the source's table definitions, and at least the placement policies of `tables`.
     - `settings`: the values that identify the source, which must match when an export is resumed.
     - `notes`: warnings for the user.
-    - `lost`: messages about the key ranges that are lost or uncertain.
+    - `gaps`: the selected keys that the source does not have.
+    - `lost`, `doubted`: messages about the key ranges that are lost, and that are uncertain.
     - `backups`: the names of the backups in the chain, oldest first; empty if stores are read.
     - `minority`: the IDs of the Regions for which the available stores have no Raft quorum.
     """
@@ -38,9 +41,16 @@ class Contents:
     schemas: Schemas
     settings: dict[str, object]
     notes: list[Message]
+    gaps: list[Notice]
     lost: tuple[str, ...]
+    doubted: tuple[str, ...]
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
+
+    def _check_gaps(self, gaps: Iterable[Notice], request: ExportRequest) -> None:
+        """Keep the `gaps`, or raise their refusal. A preview of the source must not record them."""
+        self.gaps = list(gaps)
+        Verdict([Flag.ALLOW_GAPS] if request.allow_gaps else []).check(self.gaps)
 
     def sample_zones(self, is_cancelled: Callable[[], bool]) -> dict[str, list[str]]:
         """Map the stems of tables to SQL conditions that hold in the time zone of their writers.

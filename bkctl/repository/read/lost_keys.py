@@ -9,11 +9,15 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from bkctl.errors import DamagedBackupError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.user_data import private
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.tidb.ranges.row_ranges import RowFinder, RowRange
@@ -27,14 +31,14 @@ _MAX_NAMES = 10
 
 
 @contextlib.contextmanager
-def advising_skip_damaged(*, is_set: bool) -> Iterator[None]:
-    """Suggest `--skip-damaged` in corruption errors from the `with` block, unless it `is_set`."""
+def advising_skip_damaged(*, is_set: bool = False) -> Iterator[None]:
+    """Advise `--skip-damaged` for a corrupt backup in the `with` block, unless it `is_set`."""
     try:
         yield
     except DamagedBackupError as e:
-        if is_set:
-            raise
-        raise DamagedBackupError(f"{e}; {SKIP_DAMAGED_ADVICE}") from e
+        if not is_set and not e.advice:
+            e.advising(way_out(Flag.SKIP_DAMAGED))
+        raise
 
 
 class Loss(Struct, frozen=True):
@@ -98,18 +102,18 @@ class TablesByKey:
 
         `what` replaces the word "keys".
         """
-        start, end = loss.keys.start_key.hex().upper(), loss.keys.end_key.hex().upper()
+        start, end = (private(key.hex().upper()) for key in astuple(loss.keys))
         names = self.of(loss.keys)
-        shown = ", ".join(names[:_MAX_NAMES])
+        shown = ", ".join(map(private, names[:_MAX_NAMES]))
         if len(names) > _MAX_NAMES:
             shown += f" and {len(names) - _MAX_NAMES:,} more"
         prefix = f"{'table' if len(names) == 1 else 'tables'} {shown}: " if names else ""
-        return f"{prefix}{what} [{start}, {end}): {loss.reason}"
+        return f"{prefix}{what} [{start}, {end}): {private(loss.reason)}"
 
     def describe(self, loss: Loss, what: str = "keys") -> str:
         """Describe a lost key range: its tables, bounds and reason, and then the affected rows."""
         rows = self.rows(loss.keys)
-        held = "".join(f"; {each}" for each in rows[:_MAX_NAMES])
+        held = "".join(f"; {private(each)}" for each in rows[:_MAX_NAMES])
         if len(rows) > _MAX_NAMES:
             held += f"; and {len(rows) - _MAX_NAMES:,} more"
         return self.describe_keys(loss, what) + held

@@ -32,7 +32,7 @@ from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKey
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
-from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.source.results import LOCKED, Columns, RangeFailure, RunResult
 from bkctl.source.worker.messages import (
     Omitted,
     RangeAdvanced,
@@ -256,6 +256,7 @@ class BackupRun:
                 range_event.raw_key,
                 range_event.lock,
                 error=range_event.error,
+                columns=range_event.columns,
             )
         elif isinstance(range_event, StorageUsed):
             self._listener.storage_used(range_event.counts)
@@ -314,6 +315,7 @@ class BackupRun:
         *,
         is_host_lost: bool = False,
         error: type[BkctlError] = BkctlError,
+        columns: Columns = (),
     ) -> None:
         failed = self._open.pop(number).backup_range
         members = members_of(failed)
@@ -350,6 +352,7 @@ class BackupRun:
                     lock,
                     is_host_lost=is_host_lost,
                     error=error,
+                    columns=columns,
                 )
             )
             self._listener.range_failed(worker, backup_range, kind, message)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.keys import TS_SIZE
+from bkctl.repository.read.chain_excerpt import reporting_damage
 from bkctl.repository.read.chain_records import ChainRecords, ChainScan
-from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.store.db.database import Database
@@ -76,7 +75,7 @@ class ChainView(Database):
             first = key if self._is_plain else _without_ts(key)
             return self._opened[family].scan(first, upper, self.reused_codec)
 
-        return ChainColumns(start, lower, self._ref.advice)
+        return ChainColumns(start, lower)
 
     def checked(
         self, brange: BackupRange, write: Callable[[], list[PendingFile]], saver: Saver
@@ -100,36 +99,24 @@ class ChainView(Database):
 
     def _check_hashes(self, brange: BackupRange) -> None:
         if self._ref.checks_hashes:
-            with _reporting_damage(self._ref.advice):
+            with reporting_damage():
                 for records in self._opened.values():
                     records.check_hashes(brange.data_start_key, brange.data_end_key)
-
-
-@contextlib.contextmanager
-def _reporting_damage(advice: str) -> Iterator[None]:
-    remedy = f"; {advice}" if advice else ""
-    try:
-        yield
-    except NotFoundError as e:
-        raise DamagedBackupError(f"a file of the backup is missing: {e}{remedy}") from None
-    except CorruptionError as e:
-        raise DamagedBackupError(f"{e}{remedy}") from None
 
 
 class ChainColumns(ColumnScan):
     """A scan that reads one column family of a backup chain in batches of keys and values."""
 
-    def __init__(self, start: Callable[[bytes], ChainScan], lower: bytes, advice: str) -> None:
+    def __init__(self, start: Callable[[bytes], ChainScan], lower: bytes) -> None:
         """Prepare a scan from the data key `lower`.
 
         `start` is a function that returns the backup chain's records from a given data key on.
-        `advice` is the remedy to name in errors about corrupt files.
         """
-        self._start, self._advice = start, advice
+        self._start = start
         self._rows = start(lower)
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
-        with _reporting_damage(self._advice):
+        with reporting_damage():
             return self._rows.take()
 
     def take_stored(self) -> Stored | None:

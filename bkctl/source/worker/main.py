@@ -25,6 +25,7 @@ from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.source.results import TooNarrowColumnError
 from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
@@ -415,7 +416,10 @@ def _failure(
     """
     if isinstance(error, BkctlError):
         lock = error.lock if isinstance(error, BlockedError) else None
-        return RangeFailed(number, error.kind, str(error), error.raw_key, type(error), lock)
+        columns = error.columns if isinstance(error, TooNarrowColumnError) else ()
+        return RangeFailed(
+            number, error.kind, str(error), error.raw_key, type(error), lock, columns
+        )
     cause = StorageError if shortage_from_error(error) is None else ShortageError
     return RangeFailed(number, system_kind, describe_failure(error), None, cause)
 

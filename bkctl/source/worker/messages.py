@@ -11,6 +11,7 @@ from bkctl.errors import BkctlError
 from bkctl.keys import KeyRange
 from bkctl.process import heartbeat
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
+from bkctl.source.results import Columns
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.open_database import open_database
 
@@ -57,14 +58,12 @@ class ChainRef(Struct, frozen=True):
     - `names`: the backups, oldest first. Each job lists the files that it reads.
     - `store_id`: the ID for the names of new backup files.
     - `checks_hashes`: whether a range also fails if the SHA-256 of one of its files is wrong.
-    - `advice`: the remedy to name in errors about corrupt or missing files.
     """
 
     storage: StorageSpec
     names: tuple[str, ...]
     store_id: int = 0
     checks_hashes: bool = False
-    advice: str = ""
 
 
 class RangeScan(Struct, frozen=True):
@@ -319,7 +318,8 @@ class RangeFailed(Struct, frozen=True):
     """A worker's report that a key range could not be backed up, with the error's kind and message.
 
     `raw_key` is the user key that caused the failure, if it is known. `error` is the class of
-    the error. `lock` is the transaction lock that blocked the range.
+    the error. `lock` is the transaction lock that blocked the range, and `columns` are those of a
+    TooNarrowColumnError.
     """
 
     number: int
@@ -328,6 +328,7 @@ class RangeFailed(Struct, frozen=True):
     raw_key: bytes | None = None
     error: type[BkctlError] = BkctlError
     lock: BlockingLock | None = None
+    columns: Columns = ()
 
 
 class RangesEnded(Struct, frozen=True):

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING
-
-from msgspec.structs import replace
 
 from bkctl.codec.size import format_size
 from bkctl.codec.tso import format_ts
-from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.ui.reports.lost_rows import damage_lines, range_documents
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.terminal.human import format_count, format_duration
-from bkctl.ui.terminal.redaction import MARK
-from bkctl.verdict.notice import is_routine, routine
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.export.model.report import ExportReport
@@ -35,8 +30,8 @@ def export_document(report: ExportReport) -> dict[str, object]:
         "size": report.size,
         "tables": [
             {
-                "database": each.database,
-                "table": each.table,
+                "database": private(each.database),
+                "table": private(each.table),
                 "rows": None if report.is_planned else each.rows,
                 "files": None if report.is_planned else each.files,
                 "size": each.size,
@@ -51,7 +46,11 @@ def export_document(report: ExportReport) -> dict[str, object]:
             if ranges
         },
         "left_out_tables": [
-            {"database": each.database, "table": each.table, "reason": each.reason}
+            {
+                "database": private(each.database),
+                "table": private(each.table),
+                "reason": each.reason,
+            }
             for each in report.left_out
         ],
         "minority": list(report.minority),
@@ -73,41 +72,17 @@ def _status(report: ExportReport) -> str:
     return "partial" if report.left_out or report.unfinished else "ok"
 
 
-def without_names(report: ExportReport) -> ExportReport:
-    """Return a copy of an export report with every database and table name replaced by `?`."""
-    names = [f"{each.database}.{each.table}" for each in report.tables]
-    names.sort(key=len, reverse=True)
-
-    def hidden(text: str) -> str:
-        for name in names:
-            text = text.replace(name, MARK)
-        text = re.sub(r"(?s)(run: ALTER TABLE) .*", rf"\1 {MARK}", text)
-        return re.sub(r"(?<=\?)(/[^:]*)?_r[^:]*", "", text)
-
-    return replace(
-        report,
-        tables=tuple(replace(each, database=MARK, table=MARK) for each in report.tables),
-        known_tables=TablesByKey({}),
-        notes=tuple((routine if is_routine(e) else str)(hidden(str(e))) for e in report.notes),
-        remarks=tuple(map(hidden, report.remarks)),
-        unfinished=tuple(map(hidden, report.unfinished)),
-        left_out=tuple(replace(each, database=MARK, table=MARK) for each in report.left_out),
-        damaged=tuple(map(hidden, report.damaged)),
-        failures=tuple(replace(each, message=hidden(each.message)) for each in report.failures),
-    )
-
-
 def print_export(page: Page, report: ExportReport) -> None:
     """Print each exported table's row count and size, then the total rows and
     size of the export.
     """
     for each in report.tables[:_MAX_SHOWN]:
         rows = "" if report.is_planned else f"{format_count(each.rows, 'row')}, "
-        page.line(f"{each.database}.{each.table}: {rows}{format_size(each.size)}")
+        page.line(f"{private(each.database)}.{private(each.table)}: {rows}{format_size(each.size)}")
     if len(report.tables) > _MAX_SHOWN:
         page.line(f"and {len(report.tables) - _MAX_SHOWN:,} more tables (see --json)")
     for line in report.damaged[:_MAX_SHOWN]:
-        page.line(line if "uncertain keys" in line else f"left out: {line}")
+        page.line(line if line in report.doubted else f"left out: {line}")
     if len(report.damaged) > _MAX_SHOWN:
         page.line(f"and {len(report.damaged) - _MAX_SHOWN:,} more rows (see damaged-rows.txt)")
     for line in damage_lines(report.lost, report.uncertain, report.known_tables):

@@ -10,6 +10,7 @@ from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.read.lost_keys import TablesByKey
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal import table_names as naming
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
@@ -37,7 +38,7 @@ def row_lines(ranges: Iterable[KeyRange], tables: TablesByKey) -> Iterator[str]:
                 yield "and more, which --json lists"
                 return
             count += 1
-            yield str(each)
+            yield private(each)
 
 
 def damage_lines(
@@ -63,7 +64,7 @@ def range_documents(
     """
     tables = tables or known_tables()
     return [
-        {**tables.document(each.keys), "region_id": each.region_id, "reason": each.reason}
+        tables.document(each.keys) | {"region_id": each.region_id, "reason": private(each.reason)}
         for each in ranges
     ]
 

@@ -70,8 +70,8 @@ def test_rows_missing_from_a_backup_are_reported_per_table(shop: Shop, tmp_path:
     at = "--storage", tmp_path / "r"
     refused = export(tmp_path / "out", *at, code=2)
     assert "table shop.orders: keys [" in refused.stderr
-    assert "(and 5 more); select other tables with --filter, or pass --allow-gaps" in refused.stderr
-    done = export(tmp_path / "out", *at, "--allow-gaps")
+    assert "(and 4 more). To get the readable data, run: bkctl export" in refused.stderr
+    done = export(tmp_path / "out", *at, "--allow-gaps", code=8)
     assert "warning: table shop.came: none of its rows are in backup part\n" in done.stderr
     rows = [row for row in shop.tables(shop.second)["shop", "orders"] if int(row[0] or 0) < 100]
     found = tables_in(tmp_path / "out")

@@ -24,7 +24,7 @@ def test_backupmeta_replaces_lost_meta_keys(shop: Shop, tmp_path: Path) -> None:
         if SCHEMAS in KeySet.of([file.keys]):
             (repository / "full" / file.name).unlink()
     source = ("--storage", repository, "--filter", "*.*", "--jobs", 1)
-    assert "add --skip-damaged" in export(tmp_path / "failed", *source, code=5).stderr
+    assert "failed --skip-damaged" in export(tmp_path / "failed", *source, code=5).stderr
     outcome = export(tmp_path / "out", *source, "--skip-damaged")
     assert "the table schemas in backupmeta are used" in outcome.stderr
     assert tables_in(tmp_path / "out") == shop.tables(shop.first)

@@ -79,7 +79,7 @@ def test_locks_are_not_resolved_while_the_store_is_running(tmp_path: Path) -> No
 def test_a_rocksdb_without_regions_is_exported_as_rawkv(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store:
         store.put_raw(b"k\xff", b"v")
-    assert "add --raw" in export(tmp_path / "out", "--db", tmp_path / "store", code=2).stderr
+    assert "out --raw" in export(tmp_path / "out", "--db", tmp_path / "store", code=2).stderr
     at = "--db", tmp_path / "store", "--raw"
     for keys, shown in (("hex", b"6BFF"), ("escaped", b"k\\xff"), ("raw", b"k\xff")):
         export(tmp_path / keys, *at, "--key-format", keys)
