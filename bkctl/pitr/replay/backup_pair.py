@@ -123,13 +123,18 @@ class BackupPair:
         for group, own in counts.groups.items():
             if group in unused:
                 continue
-            place = group.table_id, group.index_id, group.is_meta
-            proven = own.extra_ts if self.is_trusted else 0
+            place = Difference(group.table_id, group.index_id, group.is_meta)
             if self.is_trusted or own.lost_ts or own.is_undated:
-                times = own.last_ts, own.lost_ts, proven, own.is_undated
-                yield Difference(*place, *times, own.is_suspected)
-            if own.extra_ts and not proven:
-                yield Difference(*place, extra_ts=own.extra_ts, is_suspected=True)
+                yield replace(
+                    place,
+                    last_ts=own.last_ts,
+                    lost_ts=own.lost_ts,
+                    extra_ts=own.extra_ts if self.is_trusted else 0,
+                    is_undated=own.is_undated,
+                    is_suspected=own.is_suspected,
+                )
+            if own.extra_ts and not self.is_trusted:
+                yield replace(place, extra_ts=own.extra_ts, is_suspected=True)
 
     def smallest(self, keys: KeySet, size: int) -> KeySet:
         """Return `keys` without the largest tables, so that about `size` bytes are compared."""
