@@ -6,18 +6,25 @@ import contextlib
 from collections.abc import Iterable, Iterator, Sequence, Set
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.history.model import History, KeyHistory, SearchesAhead
 from bkctl.history.schemas import Definition, PhysicalTable
-from bkctl.keys import KeyRange
+from bkctl.history.sources.omissions import Omissions
+from bkctl.keys import KeyRange, KeySet
 from bkctl.process.phases import phase
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.column_fit import may_be_misread, shown_values
-from bkctl.tidb.values.table_decoder import TableRows
+from bkctl.tidb.values.json_values import column_as_json
+from bkctl.tidb.values.table_decoder import TableRows, data_columns
+from bkctl.user_data import private, private_key
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 INSERT, UPDATE, DELETE = "insert", "update", "delete"
 BATCH_ROWS, BATCH_BYTES = 8192, 4 << 20
@@ -47,12 +54,18 @@ class ChangeBatch(Struct, frozen=True):
 
 
 def select_tables(
-    history: History, tables: Sequence[PhysicalTable], wanted: TableFilter | None
+    history: History,
+    tables: Sequence[PhysicalTable],
+    wanted: TableFilter | None,
+    omissions: Omissions | None = None,
 ) -> list[PhysicalTable]:
     """Return the tables and partitions among `tables` that the filter `wanted` selects.
 
-    Raise UsageError if nothing is selected, or if a selected table's definition cannot be read.
+    Raise UsageError if nothing is selected, or if a selected table's definition cannot be read
+    and `omissions` does not take the table.
     """
+    omissions = omissions or Omissions()
+    omissions.tables = [each.definitions[-1].info for each in tables if each.id]
     if not tables and not any(history.schemas()[1]):
         raise UsageError(
             "cannot list row changes: the source has no TiDB schemas; specify a source with all "
@@ -67,13 +80,16 @@ def select_tables(
     infos = [each.info for table in selected for each in table.definitions]
     if wanted is not None:
         wanted.check_used((info.database.name, info.name) for info in infos)
-    for info in infos:
-        if info.problem:
-            raise UsageError(
-                f"table {info.full_name}: its changes cannot be read ({info.problem}); exclude the "
-                "table with --filter"
+    readable = []
+    for table in selected:
+        broken = [each.info for each in table.definitions if each.info.problem]
+        for info in broken:
+            error = UsageError(
+                f"table {private(info.full_name)}: its changes cannot be read ({info.problem})"
             )
-    return selected
+            omissions.skip(keys_of_ids([table.id]), error, Flag.SKIP_DAMAGED)
+        readable += [] if broken else [table]
+    return readable
 
 
 def expect_rows(
@@ -89,7 +105,7 @@ def expect_rows(
 def changed_rows(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
     """Yield the history of each changed row of a table or partition."""
     rows = TablePart(table.id)
-    with phase(f"reading the changes of {table.definitions[-1].info.full_name}"):
+    with phase(f"reading the changes of {private(table.definitions[-1].info.full_name)}"):
         yield from history.changed(rows.prefix, rows.end)
 
 
@@ -125,10 +141,14 @@ def read_changes(
     yield from _by_definition(table, changes, history.is_net)
 
 
-def _incomparable(table: PhysicalTable, reason: str) -> UsageError:
-    return UsageError(
-        f"table {table.definitions[0].info.full_name}: cannot compare the two backups, because "
-        f"{reason} between them; exclude the table with --filter, or add --log"
+class IncomparableError(UsageError):
+    """DDL between two backups has made a table's rows in them incomparable."""
+
+
+def _incomparable(table: PhysicalTable, reason: str) -> IncomparableError:
+    return IncomparableError(
+        f"table {private(table.definitions[0].info.full_name)}: cannot compare the two backups, "
+        f"because {reason} between them; exclude the table with --filter, or add --log"
     )
 
 
@@ -141,7 +161,7 @@ def _check_old_rows(table: PhysicalTable, changes: Sequence[Change]) -> None:
             before = {each.key: each.before for each in changes if each.before}
             with decoding(first, [*before], [*before.values()]) as rows:
                 if before and shown_values(old, rows) != shown_values(new, rows):
-                    raise _incomparable(table, f"its column {old.name.text} was modified")
+                    raise _incomparable(table, f"its column {private(old.name.text)} was modified")
 
 
 def _by_definition(
@@ -173,6 +193,26 @@ def decoding(
         yield TableRows(definition.model, handles, ByteStrings.of(values))
     except DamagedRowError as e:
         raise CorruptionError(
-            f"table {definition.info.full_name}: cannot decode a version of the row with key "
-            f"{keys[e.row].hex().upper()}: {e}"
-        ) from None
+            f"table {private(definition.info.full_name)}: cannot decode a version of the row with "
+            f"key {private_key(keys[e.row])}: {e}"
+        ).advising(way_out(Flag.SKIP_DAMAGED)) from None
+
+
+def decodable(batch: ChangeBatch, omissions: Omissions) -> Iterator[ChangeBatch]:
+    """Yield the changes of `batch` whose rows can be decoded, and add the others to `omissions`."""
+    changes, definition = batch.changes, batch.definition
+    keys = [each.key for each in changes for image in (each.before, each.after) if image]
+    images = [image for each in changes for image in (each.before, each.after) if image]
+    try:
+        with decoding(definition, keys, images) as rows:
+            for column in data_columns(definition.model):
+                column_as_json(column, rows.cells(column))
+    except CorruptionError as e:
+        if half := len(changes) // 2:
+            for part in (changes[:half], changes[half:]):
+                yield from decodable(replace(batch, changes=part), omissions)
+        else:
+            row = KeyRange(changes[0].key, changes[0].key + b"\0")
+            omissions.skip(KeySet((row,)), e, Flag.SKIP_DAMAGED)
+    else:
+        yield batch

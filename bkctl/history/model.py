@@ -46,12 +46,6 @@ class KeyHistory(Struct, frozen=True, gc=False, array_like=True):
     doubt: str = ""
 
 
-class NoQuorum(str):
-    """A note that the changes come from a minority of replicas. The exit code is then 7."""
-
-    __slots__ = ()
-
-
 class History(Protocol):
     """Everything that was committed in the time range (`start_ts`, `end_ts`]."""
 

@@ -32,6 +32,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, split_hash_key
 from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
+from bkctl.user_data import private
 
 
 class Definition(Struct, frozen=True, dict=True, eq=False):
@@ -47,7 +48,7 @@ class Definition(Struct, frozen=True, dict=True, eq=False):
             return with_read_time(read_known_model(self.info.document), self.since)
         except UnsupportedTableError as e:
             raise UnsupportedTableError(
-                f"table {self.info.full_name}: {e}, or exclude the table with --filter"
+                f"table {private(self.info.full_name)}: {e}, or exclude the table with --filter"
             ) from None
 
 
@@ -105,7 +106,8 @@ class PhysicalTable(Struct):
             old, new = ({c.id: c.name.text for c in one.model.columns} for one in (each, newest))
             # A change of type that rewrites the values replaces the column's ID.
             if (gone := old.keys() - new.keys()) and new.keys() - old.keys():
-                return f"its column {old[min(gone)]} was replaced or converted to another type"
+                name = private(old[min(gone)])
+                return f"its column {name} was replaced or converted to another type"
         return ""
 
     def matches(self, wanted: TableFilter | None) -> bool:
@@ -282,4 +284,6 @@ def _public_table(database: DatabaseInfo, value: bytes | None) -> TableInfo | No
     try:
         return table if msgspec.json.decode(value, type=_State).state == PUBLIC else None
     except msgspec.MsgspecError as e:
-        raise CorruptionError(f"table {table.full_name}: its metadata is corrupt: {e}") from None
+        raise CorruptionError(
+            f"table {private(table.full_name)}: its metadata is corrupt: {e}"
+        ) from None

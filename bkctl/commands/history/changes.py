@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,19 +11,27 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import only_if_given
+from bkctl.commands.history.notes import admit_notes
 from bkctl.commands.history.selection import Selection
-from bkctl.commands.history.sources import HistorySources, open_history
+from bkctl.commands.history.sources import HistorySources, open_history, open_remains, reads_stores
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
-from bkctl.errors import UsageError, missing_library
+from bkctl.commands.runtime.verdict import current_verdict
+from bkctl.errors import GcPassedError, UsageError, missing_library
+from bkctl.history.sources.omissions import Omissions
+from bkctl.keys import ALL_KEYS
 from bkctl.ui.reports.changes import describe_ddl, print_transactions, print_transactions_json
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.user_data import private
+from bkctl.verdict.kinds import Flag, Kind
+from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
     from bkctl.history.changes import ChangeBatch
@@ -100,7 +109,6 @@ def changes(
     output: Output,
 ) -> None:
     """Run `bkctl changes`: list the selected transactions, or write their row changes."""
-    from bkctl.commands.history.notes import exit_code, log_notes
     from bkctl.history.changes import expect_rows, select_tables
     from bkctl.history.ddl import list_ddl
     from bkctl.history.schemas import physical_tables
@@ -108,51 +116,75 @@ def changes(
     start_ts, wanted = selection.checked_start(), table_filter(selection.tables)
     chosen_format = _check_format(row_format, to, as_json=output.json)
     spec = None if to is None else _check_destination(to, sources)
-    with open_history(sources, start_ts, selection.end_ts, selection.tables) as history:
+    omissions = Omissions(current_verdict())
+    with _opened(sources, start_ts, selection, omissions) as history:
         from bkctl.history.model import Audits
 
         if isinstance(history, Audits):
             history.limit_audits()
         selection.check_source(is_net=history.is_net)
         tables = physical_tables(history, wanted or _tables_named_by(row))
-        selected = select_tables(history, tables, wanted)
+        selected = select_tables(history, tables, wanted, omissions)
         raw_key = None
         if row is not None:
             raw_key, selected = _find_row(row, selected)
         expect_rows(history, selected, raw_key)
         ddl = [] if selection.txns or row else list_ddl(history, selected, wanted)
         # With --txn, the gaps that matter depend on the commit times, which only the read finds.
-        is_incomplete = not selection.txns and _warn_of_gaps(history, selected, is_read=False)
+        if not selection.txns:
+            _admit_gaps(history, selected, is_read=False)
         found: dict[int, int] = {}
-        batches = _read(history, selected, selection, raw_key, found)
+        batches = _read(history, selected, selection, raw_key, found, omissions)
         if chosen_format is None:
-            _list_transactions(history, batches, ddl, sources, as_json=output.json)
+            _list_transactions(history, batches, ddl, sources, omissions, as_json=output.json)
         else:
             for each in ddl:
                 log.info("ddl", describe_ddl(each))
             if spec is None:
                 _write_to_stdout(batches, chosen_format)
             else:
-                _write_files(history, batches, ddl, chosen_format, spec, sources, output.json)
-        log_notes(history.notes)
+                _write_files(
+                    history, batches, ddl, chosen_format, spec, sources, omissions, output.json
+                )
+        admit_notes(history.notes)
         if commits := sorted(found.values()):
-            is_incomplete = _warn_of_gaps(history, selected, commits, is_read=False)
-        is_incomplete |= _warn_of_gaps(history, selected, commits, is_read=True)
+            _admit_gaps(history, selected, commits, is_read=False)
+        _admit_gaps(history, selected, commits, is_read=True)
         log_cross_check()
-        if code := exit_code(history.notes, is_incomplete=is_incomplete):
-            raise typer.Exit(code)
 
 
-def _warn_of_gaps(
+@contextlib.contextmanager
+def _opened(
+    sources: HistorySources, start_ts: int, selection: Selection, omissions: Omissions
+) -> Iterator[History]:
+    """Yield the selected history, or with --skip-damaged, what GC has left of it in stores."""
+    end_ts = selection.end_ts
+    with contextlib.ExitStack() as stack:
+        stack.callback(omissions.admit)
+        try:
+            opened = open_history(sources, start_ts, end_ts, selection.tables)
+            history = stack.enter_context(opened)
+        except GcPassedError as e:
+            if e.safe_point is None or not reads_stores(sources):
+                raise
+            reason = f"the GC safe point {format_ts(e.safe_point)} is past the start"
+            omissions.skip(ALL_KEYS, e, Flag.SKIP_DAMAGED, reason)
+            remains = open_remains(sources, start_ts, e.safe_point)
+            history = stack.enter_context(remains)
+        yield history
+
+
+def _admit_gaps(
     history: History, tables: Sequence[PhysicalTable], commits: Sequence[int] = (), *, is_read: bool
-) -> bool:
-    """Warn about tables whose changes `history` may lack, and return whether there are any.
+) -> None:
+    """Bring the tables whose changes `history` may lack to the verdict.
 
     With `is_read`, the changes have been read, and the warnings concern rows that bypassed the log.
     Without it, they concern tables that the source does not fully record. `commits`, unless empty,
     has the sorted commit timestamps of the only transactions that matter.
     """
     from bkctl.history.model import HasGaps
+    from bkctl.repository.backup_dir.table_scope import keys_of_ids
 
     def explain(table: PhysicalTable) -> str:
         # A transaction cannot have written to a table that was created after its commit.
@@ -166,15 +198,16 @@ def _warn_of_gaps(
         return history.ingested(table.id) if is_read else history.unobserved(table.id)
 
     reasons = {
-        table.definitions[-1].info.full_name: reason
+        table.definitions[-1].info.full_name: (reason, keys_of_ids([table.id]))
         for table in tables
         if (reason := explain(table))
     }
     problem = "some rows are not listed, and writes to them can have wrong old values"
     problem = problem if is_read else "changes may be missing"
-    for name, reason in reasons.items():
-        log.warning("gaps", f"table {name}: {problem}, because {reason}")
-    return bool(reasons)
+    current_verdict().admit(
+        Notice(Kind.CHANGES_UNSEEN, {"table": name, "problem": problem, "reason": reason}, keys)
+        for name, (reason, keys) in reasons.items()
+    )
 
 
 def _check_format(text: str | None, to: str | None, *, as_json: bool) -> ChangeFormat | None:
@@ -244,7 +277,9 @@ def _find_row(text: str, tables: Sequence[PhysicalTable]) -> tuple[bytes, list[P
     row = row_of(raw_key)
     found = [each for each in tables if row is not None and each.id == row[0]]
     if not found:
-        raise UsageError(f"{text!a} is not a row of a selected table; write it like db.table_r7")
+        raise UsageError(
+            f"{private(ascii(text))} is not a row of a selected table; write it like db.table_r7"
+        )
     return raw_key, found
 
 
@@ -254,18 +289,23 @@ def _read(
     selection: Selection,
     key: bytes | None,
     found: dict[int, int],
+    omissions: Omissions,
 ) -> Iterator[ChangeBatch]:
     """Yield the selected changes, and add the commit timestamp of each --txn to `found`."""
-    from bkctl.history.changes import read_changes
+    from bkctl.history.changes import IncomparableError, decodable, read_changes
+    from bkctl.repository.backup_dir.table_scope import keys_of_ids
 
     txns = selection.txns
     for table in tables:
-        for batch in read_changes(history, table, txns, key):
-            if txns:
-                found.update((each.start_ts, each.commit_ts) for each in batch.changes)
-            yield batch
+        try:
+            for batch in read_changes(history, table, txns, key):
+                if txns:
+                    found.update((each.start_ts, each.commit_ts) for each in batch.changes)
+                yield from decodable(batch, omissions) if omissions.skips_damaged else [batch]
+        except IncomparableError as e:
+            omissions.skip(keys_of_ids([table.id]), e, Flag.ALLOW_GAPS)
     if txns - found.keys():  # A gap may be the reason.
-        _warn_of_gaps(history, tables, is_read=False)
+        _admit_gaps(history, tables, is_read=False)
     selection.check_found(found.keys(), history.end_ts)
 
 
@@ -274,6 +314,7 @@ def _list_transactions(
     batches: Iterable[ChangeBatch],
     ddl: Sequence[Ddl],
     sources: HistorySources,
+    omissions: Omissions,
     *,
     as_json: bool,
 ) -> None:
@@ -283,7 +324,7 @@ def _list_transactions(
     with scratch_database(sources.access.work_dir) as database:
         found = Transactions(database, batches, history.end_ts if history.is_net else None)
         if as_json:
-            print_transactions_json(history, found, ddl, cross_check_fields())
+            print_transactions_json(history, found, ddl, cross_check_fields() | omissions.fields())
         else:
             print_transactions(Page.of_stdout(), history, found, ddl)
 
@@ -306,18 +347,19 @@ def _write_files(
     row_format: ChangeFormat,
     spec: StorageSpec,
     sources: HistorySources,
+    omissions: Omissions,
     as_json: bool,
 ) -> None:
     from bkctl.history.output.files import change_files
 
     with change_files(spec, row_format.value, sources.access.work_dir) as files:
         files.write(batches)
-        document = files.finish(history, ddl)
+        document = files.finish(history, ddl, omissions.fields())
     for column in sorted(files.widened):
         log.warning(
             "note",
-            f"{column} has values that need a wider Parquet type in some files; read the files "
-            "with a tool that merges their schemas, or use --format csv",
+            f"{private(column)} has values that need a wider Parquet type in some files; read the "
+            "files with a tool that merges their schemas, or use --format csv",
         )
     if as_json:
         print_json({**document, **cross_check_fields()})

@@ -15,6 +15,7 @@ from bkctl.clients.sql import SqlClient, SqlError
 from bkctl.codec.tso import fit_end, format_ts
 from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import FromClock, only_if_given, option
+from bkctl.commands.history.notes import admit_notes
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history, reads_stores
 from bkctl.commands.history.undo_hold import UndoHold
@@ -23,11 +24,15 @@ from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
-from bkctl.errors import ClusterError, GcPassedError, UsageError
+from bkctl.commands.runtime.verdict import current_verdict
+from bkctl.errors import Advice, ClusterError, GcPassedError, UsageError
+from bkctl.history.sources.omissions import Omissions
 from bkctl.ui.progress.periodic import PERIOD_SECONDS
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page
+from bkctl.user_data import private
+from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.history.model import History
@@ -127,7 +132,6 @@ def undo(
     output: Output,
 ) -> None:
     """Run `bkctl undo`: print or apply the SQL that reverts the selected transactions."""
-    from bkctl.commands.history.notes import exit_code, log_notes
     from bkctl.history.scratch import scratch_database
     from bkctl.history.undo.locks import LOCK_SETTINGS
     from bkctl.history.undo.steps import SESSION_SETTINGS, UndoPlan
@@ -147,7 +151,8 @@ def undo(
         fill = partial(_fill_plan, selection, wanted, sql, request, apply=apply)
 
         def new_plan() -> UndoPlan:
-            return UndoPlan(stack.enter_context(scratch_database(work_dir)))
+            database = stack.enter_context(scratch_database(work_dir))
+            return UndoPlan(database, Omissions(current_verdict()))
 
         def plan_again() -> UndoPlan:
             _plan_exactly(again := new_plan(), sources, selection, fill, hold)
@@ -157,13 +162,17 @@ def undo(
         try:
             title = _plan_exactly(plan, sources, selection, fill, hold)
         except GcPassedError as e:
-            if apply or e.safe_point is None or not reads_stores(sources):
+            if e.safe_point is None or not reads_stores(sources):
+                raise
+            if apply:
+                e.advising(Advice("To review the rows that remain in the stores", {"apply": None}))
                 raise
             plan, is_uncertain = new_plan(), True
             title = plan_remains(plan, sources, selection, fill, hold, e.safe_point)
-        log_notes(notes := plan.notes)
         for table, reason in plan.left_out.items():
-            log.warning("left_out", f"table {table}: it is left out, because {reason}")
+            log.warning(
+                "left_out", f"table {private(table)}: it is left out, because {private(reason)}"
+            )
         if all_or_nothing and not plan.is_exact and not is_uncertain:
             plan.withdraw()
         elif apply and sql is not None:
@@ -184,7 +193,7 @@ def undo(
             is_uncertain=is_uncertain,
         )
         is_incomplete = is_uncertain or not plan.is_exact or bool(plan.remaining)
-        if code := exit_code(notes, is_incomplete=is_incomplete):
+        if code := finished_code(is_partial=is_incomplete):
             raise typer.Exit(code)
 
 
@@ -201,7 +210,7 @@ def _report(
     from bkctl.ui.reports import undo as reports
 
     for table, damage in plan.remaining:
-        log.warning("damage_remains", f"table {table}: {damage}")
+        log.warning("damage_remains", f"table {private(table)}: {private(damage)}")
     holds = hold.announce()
     if output.json:
         reports.print_undo_json(plan, holds, cross_check_fields(), is_uncertain=is_uncertain)
@@ -215,7 +224,7 @@ def _report(
     log_cross_check()
     if is_uncertain:
         log.warning("uncertain", f"nothing was changed. {UNCERTAIN}")
-    elif not plan.counts and not plan.left_out:
+    elif not plan.counts and plan.is_exact:
         log.info("summary", "no selected row differs between the two times")
     elif all_or_nothing and not plan.is_exact:
         log.warning(
@@ -301,13 +310,13 @@ def _fill_plan(
         raise UsageError(
             f"--end-ts {end_ts} ({format_ts(end_ts)}) is later than the source, which ends at "
             f"{history.end_ts} ({format_ts(history.end_ts)}); specify an earlier --end-ts"
-        )
+        ).advising(Advice("To revert the commits up to there", {"end_ts": history.end_ts}))
     if apply and sql is not None:
         require_later_writes(history, sql)
     request = replace(request, end_ts=end_ts)
     plan_undo(history, wanted, request, plan, LiveTables(sql) if sql else None)
     assume_no_later_writes(history, plan)
-    plan.notes += history.notes
+    admit_notes([*plan.notes, *history.notes])
     plan.is_from_backups = history.is_net
     if selection.txns:
         noun = "transaction" if len(selection.txns) == 1 else "transactions"

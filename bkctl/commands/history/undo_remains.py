@@ -16,6 +16,7 @@ from bkctl.errors import GcPassedError
 from bkctl.history.sources.safe_point import STOP_GC
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_names
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.commands.history.selection import Selection
@@ -68,7 +69,7 @@ def plan_remains(
             )
             if not plan.found_txns:
                 raise GcPassedError(f"{problem}. Read a log backup with --storage and --log")
-            plan.notes.append(problem)
+            log.warning("note", problem)
         if not selection.txns:
             _name_largest(plan, history, tables, request.end_ts)
         hold.take_over(history)
@@ -123,8 +124,9 @@ def _name_largest(
     batches = (batch for each in changed for batch in read_changes(history, each))
     found = (one for one in Transactions(plan.database, batches, None) if one.commit_ts <= end_ts)
     for each in heapq.nlargest(_LARGEST, found, key=lambda one: one.rows):
+        names = [private(one.table) for one in each.tables]
         log.info(
             "summary",
             f"--txn {each.start_ts} has changed at least {format_count(each.rows, 'row')} of "
-            f"{format_names([one.table for one in each.tables])} at {format_ts(each.commit_ts)}",
+            f"{format_names(names)} at {format_ts(each.commit_ts)}",
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bkctl.clients.sql import SqlClient
 from bkctl.codec.tso import format_ts
-from bkctl.errors import UsageError
+from bkctl.errors import Advice, UsageError
 from bkctl.history.model import History
 from bkctl.history.sources.safe_point import Collected
 from bkctl.history.sources.stores import StoreHistory
@@ -40,8 +40,8 @@ def require_later_writes(history: History, sql: SqlClient) -> None:
             return
     raise UsageError(
         f"cannot apply the undo: {cause}, so it could destroy a later write without noticing; "
-        f"{remedy}. If this machine cannot reach PD, omit --apply and run the printed SQL"
-    )
+        f"{remedy}"
+    ).advising(Advice("To print the SQL instead, if PD cannot be reached", {"apply": None}))
 
 
 def assume_no_later_writes(history: History, plan: UndoPlan) -> None:

@@ -7,7 +7,7 @@ metadata                                           JSON; written last
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import groupby
 from pathlib import Path
@@ -32,6 +32,7 @@ from bkctl.storage.base import Storage
 from bkctl.storage.decrypted_file import DecryptedBackupFile
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.table_info import Column
+from bkctl.user_data import unmarked_json
 
 _FILE_BYTES = 256 << 20
 _UNFINISHED = "unfinished"
@@ -104,8 +105,10 @@ class ChangeFiles:
             for layout in list(self._open):
                 self._save(layout)
 
-    def finish(self, history: History, ddl: Sequence[Ddl]) -> dict[str, object]:
-        """Mark the output as complete, and return the metadata that describes it."""
+    def finish(
+        self, history: History, ddl: Sequence[Ddl], fields: Mapping[str, object] | None = None
+    ) -> dict[str, object]:
+        """Mark the output as complete, and return the metadata that describes it and `fields`."""
         document: dict[str, object] = {
             "start_ts": str(history.start_ts),
             "end_ts": str(history.end_ts),
@@ -113,6 +116,7 @@ class ChangeFiles:
             "rows": self.rows,
             "files": self.names,
             "ddl": [{name: str(value) for name, value in asdict(each).items()} for each in ddl],
+            **unmarked_json(dict(fields or {})),
         }
         self._storage.write(METADATA, json.dumps(document, indent=2).encode() + b"\n")
         return document

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -15,13 +15,16 @@ from msgspec.structs import replace
 from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.history.model import History, KeyHistory, Schemas, Version
+from bkctl.history.sources.omissions import Omissions
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
-from bkctl.process.events import Doubt
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.gate import minority_regions
+from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import (
@@ -35,7 +38,9 @@ from bkctl.tidb.schema.meta_reader import (
 )
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS
-from bkctl.verdict.notice import Message, routine
+from bkctl.user_data import private
+from bkctl.verdict.kinds import Flag, Kind
+from bkctl.verdict.notice import Message, Notice, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -58,6 +63,8 @@ def backup_history(
     store_id: int | None = None,
     tables: TableFilter | None = None,
     admit: Callable[[History, ChainReader], None] = lambda history, chain: None,
+    omissions: Omissions | None = None,
+    work_dir: Path | None = None,
 ) -> Iterator[History]:
     """Yield the difference between the newest backups at or before `start_ts` and `end_ts`.
 
@@ -70,8 +77,20 @@ def backup_history(
         for ts in (start_ts, end_ts)
     )
     _check_comparable(storage.url, old, new)
-    with contextlib.closing(ChainValues(storage, old)) as old_values:
-        history = _NetHistory(_ComparedChain(old), _ComparedChain(new), old_values)
+    omissions = omissions or Omissions()
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(advising_skip_damaged(is_set=omissions.skips_damaged))
+
+        def compared(chain: ChainReader) -> _ComparedChain:
+            if not omissions.skips_damaged:
+                return _ComparedChain(chain, chain)
+            salvage = stack.enter_context(salvaging(chain, work_dir))
+            with_schemas, lost = salvage.schema_reader()
+            omissions.add(lost)
+            return _ComparedChain(chain, with_schemas, salvage)
+
+        old_values = stack.enter_context(contextlib.closing(ChainValues(storage, old)))
+        history = _NetHistory(compared(old), compared(new), old_values, omissions)
         for chain in old, new:
             admit(history, chain)
         yield history
@@ -107,23 +126,25 @@ def _completeness(chain: ChainReader) -> list[Message]:
         return []
     if point:
         return [routine(f"{_describe(chain)} surely has all writes up to {format_ts(point)}")]
-    return [
-        Doubt(
-            f"{_describe(chain)} may lack writes of any age; select another backup with "
-            "--start-ts or --end-ts"
-        )
-    ]
+    return [Notice(Kind.NO_RECOVERY_POINT, {"backup": chain.backups[-1], "ts": chain.end_ts})]
 
 
 class _ComparedChain:
     """The older or the newer of the two compared backup chains, with its table schemas."""
 
-    def __init__(self, chain: ChainReader) -> None:
-        self.chain = chain
-        self.has_meta_keys = has_meta_keys(chain)
-        reader = SchemaReader(base_records(chain))
+    def __init__(
+        self, chain: ChainReader, with_schemas: ChainReader, salvage: ChainSalvage | None = None
+    ) -> None:
+        self.chain, self.salvage = chain, salvage
+        self.has_meta_keys = has_meta_keys(with_schemas)
+        reader = SchemaReader(base_records(with_schemas))
         self.databases, self.tables = reader.databases, list(reader.all_tables())
         self.by_id = {id: table for table in self.tables for id in table.physical_ids}
+
+    @property
+    def readable(self) -> ChainReader:
+        """The chain, without the damage that has been found in it."""
+        return self.salvage.reader() if self.salvage and self.salvage.warnings else self.chain
 
     def definitions(self) -> dict[bytes, DatabaseInfo | TableInfo]:
         """Return each database and table by its meta key."""
@@ -146,7 +167,14 @@ def _json(document: Document | None) -> bytes | None:
 class _NetHistory:
     is_net = True
 
-    def __init__(self, old: _ComparedChain, new: _ComparedChain, old_values: ChainValues) -> None:
+    def __init__(
+        self,
+        old: _ComparedChain,
+        new: _ComparedChain,
+        old_values: ChainValues,
+        omissions: Omissions,
+    ) -> None:
+        self._omissions = omissions
         self._old, self._new, self._old_values = old, new, old_values
         self.start_ts, self.end_ts = old.chain.end_ts, new.chain.end_ts
         self._dropped = keys_of_ids(old.by_id.keys() - new.by_id.keys())
@@ -161,7 +189,7 @@ class _NetHistory:
         ts = replace(table).document.get("update_timestamp")
         return isinstance(ts, int) and ts > self.start_ts
 
-    @cached_property
+    @property
     def notes(self) -> Sequence[Message]:
         old, new = self._old, self._new
         notes: list[Message] = [
@@ -170,9 +198,9 @@ class _NetHistory:
                 f"{_describe(new.chain)}; backups do not record transactions or intermediate values"
             )
         ]
-        for chain in (old.chain, new.chain):
-            notes += chain.warnings
-            notes += _completeness(chain)
+        for side in self._sides:
+            notes += [*side.chain.warnings, *_completeness(side.chain)]
+            notes += side.salvage.warnings if side.salvage else ()
         return list(dict.fromkeys(notes))
 
     def unobserved(self, physical_id: int) -> str:
@@ -196,8 +224,8 @@ class _NetHistory:
         is_rebuilt = any(side.databases and not side.has_meta_keys for side in self._sides)
         rebuilt = wanted & META_KEYS if is_rebuilt else KeySet.of([])
         stored = wanted - rebuilt
-        self._check_covered(self._old, stored - self._created)
-        self._check_covered(self._new, stored)
+        stored -= self._unreadable(self._old, stored - self._created)
+        stored -= self._unreadable(self._new, stored)
         for keys in sorted((*stored.ranges, *rebuilt.ranges), key=lambda keys: keys.start_key):
             found = self._definitions(keys) if rebuilt.has(keys) else self._differences(keys)
             for key, before, after in found:
@@ -208,17 +236,22 @@ class _NetHistory:
     def _sides(self) -> tuple[_ComparedChain, _ComparedChain]:
         return self._old, self._new
 
-    def _check_covered(self, side: _ComparedChain, keys: KeySet) -> None:
-        missing = keys - side.chain.coverage.complete_keys
-        if not missing:
-            return
+    def _unreadable(self, side: _ComparedChain, keys: KeySet) -> KeySet:
+        """Return those of `keys` that one side lacks or has lost, and record or refuse them."""
+        if missing := keys - side.chain.coverage.complete_keys:
+            reason = f"not in backup {side.chain.backups[-1]}"
+            self._omissions.skip(missing, self._not_covered(side, missing), Flag.ALLOW_GAPS, reason)
+        lost = side.salvage.examine(keys - missing) if side.salvage else []
+        self._omissions.add([*lost, *side.chain.uncertain(keys)])
+        return missing | keys_of(lost)
+
+    def _not_covered(self, side: _ComparedChain, missing: KeySet) -> UsageError:
         tables = (each for one in self._sides for each in one.tables)
         names = (each.full_name for each in tables if missing & keys_of_ids(each.physical_ids))
         name = next(names, None)
-        what = f"the keys {missing}" if name is None else f"all rows of the table {name}"
-        raise UsageError(
-            f"{side.chain.newest[0].where} does not have {what}, so the difference is unknown; "
-            "select other tables with --filter"
+        what = f"the keys {missing}" if name is None else f"all rows of the table {private(name)}"
+        return UsageError(
+            f"{side.chain.newest[0].where} does not have {what}, so the difference is unknown"
         )
 
     def _definitions(self, keys: KeyRange) -> _Differences:
@@ -231,13 +264,13 @@ class _NetHistory:
                     yield key, _json(before), _json(after)
 
     def _differences(self, keys: KeyRange) -> _Differences:
-        old, new = self._old.chain, self._new.chain
+        old, new = self._old.readable, self._new.readable
         shared = len(old.backups)
         is_continued = new.backups[:shared] == old.backups and all(
             one.within(keys) == other.within(keys)
             for one, other in zip(old.coverage.usable, new.coverage.usable[:shared], strict=True)
         )
-        if not is_continued:
+        if not is_continued or (old, new) != (self._old.chain, self._new.chain):
             bounds = keys.start_key, keys.end_key
             yield from _aligned(old.pairs(*bounds), new.pairs(*bounds))
             return

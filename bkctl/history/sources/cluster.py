@@ -41,6 +41,7 @@ from bkctl.tidb.row.collations import read_setting
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader, TableInfo
 from bkctl.tidb.schema.restore_marks import check_after_restores, mark_range, parse_marks
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart
+from bkctl.user_data import private_key
 from bkctl.verdict.notice import Message, Notify
 
 _BATCH = 8192
@@ -194,7 +195,7 @@ class _Cursor:
             found, value = self.seek(key) or (b"", b"")
             if found != key:
                 raise CorruptionError(
-                    f"the value of {key.hex().upper()} is missing from the cluster's default "
+                    f"the value of {private_key(key)} is missing from the cluster's default "
                     "column family, although a write record refers to it"
                 )
             values.append(value)

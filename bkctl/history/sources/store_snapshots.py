@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from operator import attrgetter
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
-from bkctl.errors import BkctlError, CorruptionError, RangesFailedError
+from bkctl.errors import Advice, BkctlError, CorruptionError, RangesFailedError
+from bkctl.history.sources.omissions import Omissions
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.regions.check import NOT_LEADER
 from bkctl.regions.plan import BackupRange
 from bkctl.source.interface import scan_plan
 from bkctl.source.model.context import RunContext
@@ -20,12 +24,14 @@ from bkctl.source.model.scope import Scope
 from bkctl.source.planning_steps import Sizes, plan_changes
 from bkctl.source.results import RunResult
 from bkctl.source.stores import StoreSource
+from bkctl.verdict.kinds import Flag
 
 # These limit the temporary files that wait to be read.
 _PORTION_BYTES, _PORTION_RANGES = 1 << 30, 4096
+_ABSENT = "absent"
 _QUORUM_ADVICE = (
     "include the missing stores with --topology (their hosts must be up) or with more --db, or "
-    "read a running cluster with only --pd; --allow-minority reads only the available data"
+    "read a running cluster with only --pd"
 )
 
 
@@ -42,6 +48,7 @@ class StoreSnapshots:
             keeps_files=True,
             is_resumable=False,
             checks_start=False,
+            may_omit=source.request.skips_damaged,
         )
         read = self.plan = source.plan(reading, found)
         self._ranges = sorted(read.ranges, key=attrgetter("start_key"))
@@ -92,13 +99,13 @@ class StoreSnapshots:
         read = replace(self.plan, plan=plan, reads=reads, refused=())
         return scan_plan(self.reading, read, output, (), context)
 
-    def missing(self, wanted: KeySet) -> Iterator[tuple[KeyRange, BkctlError]]:
-        """Yield the key ranges that overlap `wanted` and cannot be read, each with its error."""
-        for keys, reason, kind in self._missing():
-            if wanted.meets(keys):
-                yield keys, unreadable(wanted.within(keys), reason, kind)
+    def missing(self, wanted: KeySet) -> Iterator[Unreadable]:
+        """Yield the key ranges that overlap `wanted`, and that the plan cannot read."""
+        return (each for each in self._missing if wanted.meets(each.keys))
 
-    def _missing(self) -> Iterator[tuple[KeyRange, str, str]]:
+    @cached_property
+    def _missing(self) -> list[Unreadable]:
+        found = [Unreadable(e.keys, e.reason, CorruptionError.kind) for e in self.plan.lost]
         for failure in self.plan.refused:
             why = self._refusals.get(failure.backup_range.region.id)
             message = (
@@ -106,19 +113,32 @@ class StoreSnapshots:
                 if why and why.kind == failure.kind
                 else failure.message
             )
-            yield raw_keys(failure.backup_range), message, failure.kind
+            found.append(Unreadable(raw_keys(failure.backup_range), message, failure.kind))
         advice = "specify all of the cluster's stores with --db or --topology"
-        for each in self.plan.cover.uncovered:
-            yield each.keys, f"{each.reason}; {advice}", ""
+        uncovered = self.plan.cover.uncovered
+        return found + [Unreadable(e.keys, f"{e.reason}; {advice}", _ABSENT) for e in uncovered]
 
 
-def unreadable(keys: KeySet, reason: str, kind: str) -> BkctlError:
-    """Return the exception to raise because the changes of `keys` cannot be read.
+class Unreadable(Struct, frozen=True):
+    """Keys whose changes the stores do not supply. `kind` is the category of the error."""
 
-    It is a CorruptionError if the error category `kind` is corruption, or else a RangesFailedError.
-    """
-    error = CorruptionError if kind == CorruptionError.kind else RangesFailedError
-    return error(f"cannot read the changes of keys {keys} from the stores: {reason}")
+    keys: KeyRange
+    reason: str
+    kind: str
+
+    def error(self, wanted: KeySet) -> BkctlError:
+        """Return the exception for a read of `wanted`."""
+        error = CorruptionError if self.kind == CorruptionError.kind else RangesFailedError
+        keys = wanted.within(self.keys)
+        return error(f"cannot read the changes of keys {keys} from the stores: {self.reason}")
+
+    def skip(self, wanted: KeySet, omissions: Omissions) -> None:
+        """Record these keys as left out of a read of `wanted`, or raise their refusal."""
+        error = self.error(wanted)
+        if self.kind == NOT_LEADER:
+            raise error.advising(Advice("To read them without a quorum", {"allow_minority": True}))
+        option = Flag.ALLOW_GAPS if self.kind == _ABSENT else Flag.SKIP_DAMAGED
+        omissions.skip(wanted.within(self.keys), error, option, self.reason)
 
 
 def raw_keys(brange: BackupRange) -> KeyRange:

@@ -22,19 +22,21 @@ from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
 from bkctl.errors import BkctlError, KeyIsLockedError, StorageError, UsageError
-from bkctl.history.model import KeyHistory, NoQuorum, Schemas, Version
+from bkctl.history.model import KeyHistory, Schemas, Version
 from bkctl.history.sources.history_files import HistoryWriter, read_histories
+from bkctl.history.sources.omissions import Omissions
 from bkctl.history.sources.remains import remains_of, split_oldest
 from bkctl.history.sources.safe_point import GcState, check_safe_point, hold_history
-from bkctl.history.sources.store_snapshots import StoreSnapshots, raw_keys, unreadable
+from bkctl.history.sources.store_snapshots import StoreSnapshots, Unreadable, raw_keys
 from bkctl.history.sources.time_range import limit_end
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.process.events import Doubt, Listener
+from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
+from bkctl.repository.read.lost_keys import losses_within
 from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
 from bkctl.source.consistent_end import too_recent_error
 from bkctl.source.gc_check import check_has_history, latest_pairs, stored_safe_point
@@ -51,19 +53,18 @@ from bkctl.source.workers import Executor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.verdict.notice import Message, Notify, routine
+from bkctl.user_data import private_key
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag, Kind
+from bkctl.verdict.notice import Message, Notice, Notify, routine
 
 if TYPE_CHECKING:
+    from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.repository.backupmeta.meta import BackupFile
     from bkctl.source.model.output import ScanOutput
 
 _DATABASES = b"mDBs", b"mDBt"
 _LOCK_SECONDS_WITHOUT_PD = 32.0
-
-_NO_QUORUM = NoQuorum(
-    "some Regions have no Raft quorum (a majority of voters), so acknowledged writes may be "
-    "missing; add the other stores if you have them"
-)
 
 _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
 
@@ -71,8 +72,8 @@ _KEPT_BYTES, _KEPT_PORTIONS = 256 << 20, 64
 class Portion:
     """The key histories from one scan of `keys`, in files that are deleted with this object.
 
-    `errors` has the key ranges that could not be read, each with its exception. A scan reads ahead,
-    so an exception is raised only when its keys are requested.
+    `errors` has the key ranges that could not be read, each with its exception, and `lost` those
+    that a salvage has left out. A scan reads ahead, so they count only when they are requested.
     """
 
     def __init__(
@@ -81,10 +82,12 @@ class Portion:
         output: ScanOutput,
         files: Iterable[BackupFile],
         errors: Iterable[tuple[KeyRange, BkctlError]],
+        lost: Sequence[UncoveredKeys] = (),
         *,
         takes_all: bool,
     ) -> None:
         self.keys, self.takes_all, self._output = keys, takes_all, output
+        self.lost = lost
         self._files = sorted(files, key=attrgetter("start_key"))
         self._errors = sorted(errors, key=lambda each: each[0].start_key)
         self.size = sum(file.size for file in self._files)
@@ -168,8 +171,10 @@ class StoreHistory:
         output: ScanOutput,
         start_ts: int,
         end_ts: int | None,
+        omissions: Omissions,
     ) -> None:
         """Open the stores. An `end_ts` of None includes all commits of stopped stores."""
+        self._omissions = omissions
         settled = None if request.cluster is None else request.cluster.settled
         self.has_pd, self.start_ts = settled is not None, start_ts
         self.intact_ts = request.scope.end_ts
@@ -235,8 +240,14 @@ class StoreHistory:
         return chain.from_iterable(self._batches(keys, takes_all=takes_all))
 
     def _batches(self, keys: KeyRange, *, takes_all: bool) -> Iterator[Iterable[KeyHistory]]:
-        for _, missing in self._snapshots.missing(KeySet((keys,))):
-            raise missing
+        wanted = KeySet((keys,))
+        missing = list(self._snapshots.missing(wanted))
+        for each in missing:
+            each.skip(wanted, self._omissions)
+        for part in (wanted - KeySet.of(each.keys for each in missing)).ranges:
+            yield from self._scanned(part, takes_all=takes_all)
+
+    def _scanned(self, keys: KeyRange, *, takes_all: bool) -> Iterator[Iterable[KeyHistory]]:
         while not keys.end_key or keys.start_key < keys.end_key:
             portion = self._portions.find(keys.start_key, takes_all=takes_all)
             portion = portion or self._scan(keys, takes_all=takes_all)
@@ -244,6 +255,7 @@ class StoreHistory:
             if error := portion.error_in(part):
                 self._portions.clear()
                 raise error
+            self._omissions.add(losses_within(portion.lost, KeySet((part,))))
             yield from portion.read(part)
             if not part.end_key:
                 return
@@ -264,11 +276,13 @@ class StoreHistory:
         is_expected = place < len(expected) and expected[place].end_key == keys.end_key
         wanted = [keys, *expected[place + 1 :]] if is_expected and not takes_all else [keys]
         taken, ranges = snapshots.first_portion(wanted, takes_all=takes_all)
-        errors, result, scans = list(snapshots.missing(taken)), RunResult(), _Scans()
+        errors = [(each.keys, each.error(taken)) for each in snapshots.missing(taken)]
+        result, scans = RunResult(), _Scans()
         if ranges:
             result = snapshots.scan(ranges, self._output, replace(self._context, listener=scans))
         errors += ((raw_keys(each.backup_range), _error_for(each)) for each in result.failures)
-        portion = Portion(taken, self._output, result.files, errors, takes_all=takes_all)
+        lost = *result.lost, *result.uncertain, *snapshots.plan.uncertain
+        portion = Portion(taken, self._output, result.files, errors, lost, takes_all=takes_all)
         if self._wants_all and result.newest_ts > self.end_ts:
             raise UsageError(
                 f"the stores have a commit at {format_ts(result.newest_ts)}, which is ahead of "
@@ -326,7 +340,7 @@ class StoreHistory:
             require_gc_held(snapshots.reading, source.stores)
         self._note(*snapshots.plan.repairs, *snapshots.plan.notes)
         if snapshots.plan.minority:
-            self._note(_NO_QUORUM)
+            self._note(Notice(Kind.STORES_WITHOUT_QUORUM))
         self._note(*notes)
         return snapshots
 
@@ -369,19 +383,18 @@ def _describe_no_safe_point(snapshots: StoreSnapshots) -> Message:
     """Return the note for stores without a GC safe point, which TiDB records before each GC."""
     if next(iter(snapshots.missing(TIDB_KEYS)), None) is None:
         return routine("the stores record no GC safe point, so TiDB has not run GC yet")
-    return Doubt(
-        "the stores record no GC safe point and lack some Regions, so it is unknown whether GC "
-        "has removed changes; add the other stores, --gc-safe-point or --pd"
-    )
+    return Notice(Kind.NO_SAFE_POINT)
 
 
 def _error_for(failure: RangeFailure) -> BkctlError:
     if failure.kind != LOCKED:
-        return unreadable(KeySet((raw_keys(failure.backup_range),)), failure.message, failure.kind)
+        keys = raw_keys(failure.backup_range)
+        error = Unreadable(keys, failure.message, failure.kind).error(ALL_KEYS)
+        return error.advising(way_out(Flag.SKIP_DAMAGED)) if failure.is_damage else error
     if (lock := failure.lock) is None or not failure.is_held:
         return KeyIsLockedError(failure.message)
     return KeyIsLockedError(
-        f"key is locked: key {lock.key.hex().upper()}, start_ts {lock.start_ts}; a running "
+        f"key is locked: key {private_key(lock.key)}, start_ts {lock.start_ts}; a running "
         "transaction blocks its range. Try again later, or specify an --end-ts below start_ts"
     )
 
@@ -394,6 +407,7 @@ def store_history(
     end_ts: int | None,
     notify: Notify,
     intact_ts: int = 0,
+    omissions: Omissions | None = None,
 ) -> Iterator[StoreHistory]:
     """Yield the history in the stores of `request`, whose scope is ignored.
 
@@ -416,6 +430,8 @@ def store_history(
         with open_storage(spec) as storage:
             writer = HistoryWriter(safe_point=intact_ts)
             output = ScanOutput(storage, spec, "changes", sst=TEMPORARY_SST, consumer=writer)
-            history = StoreHistory(request, context, output, start_ts, end_ts)
+            history = StoreHistory(
+                request, context, output, start_ts, end_ts, omissions or Omissions()
+            )
             with contextlib.closing(history):
                 yield history

@@ -20,6 +20,7 @@ import msgspec
 from bkctl.clients.sql import SqlTransaction, StatementRejectedError
 from bkctl.history.undo.multi_row import any_of, by_row
 from bkctl.history.undo.steps import RESET_SETTINGS, Action, Step
+from bkctl.user_data import private
 
 LOCK_SETTINGS = "SET SESSION innodb_lock_wait_timeout = 1"
 """The shortest timeout that TiDB allows. A statement has no NOWAIT for its unique values."""
@@ -36,7 +37,9 @@ class LockedError(StatementRejectedError):
     """Another client holds a lock that `step` needs. `is_lasting` is set if the wait timed out."""
 
     def __init__(self, error: StatementRejectedError, step: Step) -> None:
-        super().__init__(f"{error}, for {step.table} where {step.row}", error.code)
+        super().__init__(
+            f"{error}, for {private(step.table)} where {private(step.row)}", error.code
+        )
         self.step, self.is_lasting = step, error.code == _TIMEOUT
 
 

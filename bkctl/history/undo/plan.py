@@ -11,17 +11,18 @@ statements     the SQL for them
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, count, groupby
 from operator import attrgetter, itemgetter
 
 from msgspec.structs import replace
 
-from bkctl.history.changes import expect_rows, read_changes, select_tables
+from bkctl.history.changes import decodable, expect_rows, read_changes, select_tables
 from bkctl.history.model import FindsTransactions, History, OfStores, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
+from bkctl.history.sources.omissions import Omissions
 from bkctl.history.undo import column_history, evidence, lookalikes, moves, table_writes
 from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED, ColumnChanges
 from bkctl.history.undo.constraints import Constraints, Reference, Token
@@ -55,8 +56,13 @@ from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, S
 from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.whereabouts import Whereabouts
+from bkctl.keys import NO_KEYS, KeySet
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.verdict.notice import Message, routine
+from bkctl.tidb.tablecodec import SCHEMA_KEYS
+from bkctl.user_data import private
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Flag, Kind
+from bkctl.verdict.notice import Message, Notice, routine
 
 _POSSIBLE_KEY = "a later transaction may have moved a row in conflict to this key"
 _TWO_READINGS = (
@@ -80,6 +86,7 @@ _NOT_REPEATED = (
 )
 _ONLY_A_CHECK = "a later transaction locked the row for a new child row, and did not also set it"
 _SAME_ROW = "a later transaction updated this row, and did not move another row to its key"
+_NOT_MOVED = "no transaction has moved a row between a reverted key and an unreadable one"
 _FORMER_KEY = "the row that had this key has moved, and is listed under its new key"
 
 
@@ -96,12 +103,12 @@ def plan_undo(
     time zone are reported as conflicts.
     """
     tables = physical_tables(history, wanted, with_foreign_keys=True)
-    changed, surveyed = {}, by_name(select_tables(history, tables, wanted))
+    changed, surveyed = {}, by_name(select_tables(history, tables, wanted, plan.omissions))
     if internal := [name for name, parts in surveyed.items() if _is_internal(parts, wanted)]:
         surveyed = {name: parts for name, parts in surveyed.items() if name not in internal}
         plan.notes.append(
             routine(
-                f"TiDB's internal tables, such as {internal[0]}, are not reverted; "
+                f"TiDB's internal tables, such as {private(internal[0])}, are not reverted; "
                 "--filter selects such a table only by its exact name"
             )
         )
@@ -136,6 +143,8 @@ def plan_undo(
         if wanted is not None and parents - names:
             tables = physical_tables(history, wanted, with_foreign_keys=True, also=parents)
         _Planner(history, tables, request, plan, live).run(changed)
+    if plan.counts and plan.omissions.keys & SCHEMA_KEYS:
+        plan.notes.append(Notice(Kind.UNKNOWN_DDL))
 
 
 class _Planner:
@@ -188,7 +197,8 @@ class _Planner:
         for hint in (_TWO_READINGS, _ONLY_LOCKED):
             if names := [name for name in changed if hint in self._hints[name]]:
                 more = ", …" * (len(names) > _MOST_NAMES)
-                self._plan.notes.append(f"in {', '.join(names[:_MOST_NAMES])}{more}: {hint}")
+                shown = ", ".join(map(private, names[:_MOST_NAMES]))
+                self._plan.notes.append(f"in {shown}{more}: {hint}")
         if any(_ASSUMED in each for each in self._hints.values()):
             self._plan.notes.append(_ASSUMED)
 
@@ -209,10 +219,11 @@ class _Planner:
         if plan.counts[name]["delete"] and isinstance(self._history, OfStores):
             plan.add_remark(Assumption(name, None, NOT_RESTORED))
         if plan.counts[name]["insert"] and (added := sql.column_history.added):
+            columns = ", ".join(private(each.name.text) for each in added)
             plan.notes.append(
                 routine(
-                    f"table {name}: deleted rows are restored with the default in the columns "
-                    f"that were added since ({', '.join(each.name.text for each in added)})"
+                    f"table {private(name)}: deleted rows are restored with the default in the "
+                    f"columns that were added since ({columns})"
                 )
             )
         if dropped := self._column_changes[name].describe_dropped():
@@ -249,7 +260,8 @@ class _Planner:
         self._statements[sql.name] = sql
         writes = TableWrites(self._plan.database, sql)
         for part in live:
-            writes.read(self._history, part, self._author)
+            skipped = self._undecodable(part) if is_reverted else NO_KEYS
+            writes.read(self._history, part, self._author, skipped)
         self._plan.is_busy |= writes.is_busy(self._history.end_ts)
         constraints = Constraints(sql, self._references[sql.name.lower()])
         self._constraints[sql.name] = constraints
@@ -265,7 +277,18 @@ class _Planner:
         else:
             is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
             moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
-        safeguards = Safeguards(live[0], sql, constraints, self._entries, self._live)
+        omissions, has_same_keys = self._plan.omissions, self._request.has_same_keys
+        safeguards = Safeguards(
+            live,
+            sql,
+            constraints,
+            self._entries,
+            self._live,
+            omissions,
+            has_same_keys=has_same_keys,
+        )
+        if is_reverted and safeguards.unreadable and not has_same_keys:
+            self._plan.add_remark(Assumption(sql.name, None, _NOT_MOVED))
         is_selected, waiting, size = False, list[CandidateRow](), 0
         for first, later in _by_identity(writes.by_row()):
             if later is None and is_reverted and _is_plain(writes, first):
@@ -294,6 +317,16 @@ class _Planner:
         self._add_outcomes(writes, constraints, list(safeguards.check(waiting)))
         self._plan.remaining += ((sql.name, each) for each in sorted(safeguards.remaining))
         return is_selected
+
+    def _undecodable(self, part: PhysicalTable) -> KeySet:
+        """Return the keys of the changed rows that are corrupt, if such rows are skipped."""
+        if not self._plan.omissions.skips_damaged:
+            return NO_KEYS
+        found = Omissions(Verdict([Flag.SKIP_DAMAGED]))
+        for batch in read_changes(self._history, part):
+            deque(decodable(batch, found), maxlen=0)
+        self._plan.omissions.add(found.losses)
+        return found.keys
 
     def _read_checks(self, parent: str) -> None:
         """Read the changes to the child tables of `parent`, to recognize foreign key locks."""

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from bkctl.clients.sql import SqlClient, StatementRejectedError
+from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import ClusterError, UsageError
 from bkctl.history.undo.steps import UndoPlan
 
@@ -63,6 +63,9 @@ def _run_on_all(sql: SqlClient, statement: str) -> Iterator[str]:
                     other.rows(statement)
                 else:
                     yield f" on {host}:{port} (from here, that address leads to another cluster)"
+        except SqlError as e:
+            yield f" on {host}:{port} ({e})"
         except (ClusterError, UsageError) as e:
-            # The rest of the message is advice on --tidb, which does not name this server.
-            yield f" on {host}:{port} ({str(e).partition('; check --tidb')[0]})"
+            # The message has advice on --tidb, which does not name this server.
+            why = "the login failed" if isinstance(e, UsageError) else "it cannot be reached"
+            yield f" on {host}:{port} ({why})"

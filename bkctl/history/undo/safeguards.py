@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from bkctl.history.schemas import PhysicalTable
+from bkctl.history.sources.omissions import Omissions
 from bkctl.history.undo.aftereffects import Expiry
 from bkctl.history.undo.constraints import Constraints, Role
 from bkctl.history.undo.counters import Counters
@@ -17,6 +18,9 @@ from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.row_ids import row_id_of
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.time_zones import Image, Reversal, ZoneEvidence, ZoneFinder
+from bkctl.keys import KeyRange, KeySet
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.tidb.tablecodec import TablePart
 
 NEEDS_TIDB = (
     "the row's generated values depend on the time zone, which only TiDB can determine; add --tidb"
@@ -25,22 +29,35 @@ NO_TIME_ZONE = (
     "no time zone is known in which TiDB computes the generated columns, index entries and "
     "partition that the row had"
 )
+UNREADABLE = "the history of the row, or of index entries that its undo needs, cannot be read"
+MAYBE_MOVED_IN = (
+    "the row may have come from a key whose history cannot be read, so it may be the only copy; if "
+    "no primary key was changed, add --same-keys"
+)
 
 
 class Safeguards:
-    """Checks the rows to revert in one table for problems with time zones, ID counters and TTL.
+    """Checks the rows to revert in one table for unreadable keys, time zones, ID counters and TTL.
 
     `remaining` collects warnings about problems that the undo does not fix.
     """
 
     def __init__(
         self,
-        table: PhysicalTable,
+        parts: Sequence[PhysicalTable],
         sql: TableStatements,
         constraints: Constraints,
         entries: ChangedIndexEntries,
         live: LiveTables | None,
+        omissions: Omissions,
+        *,
+        has_same_keys: bool,
     ) -> None:
+        table, self._omissions, self._has_same_keys = parts[0], omissions, has_same_keys
+        rows = KeySet.of(KeyRange(e.prefix, e.end) for e in (TablePart(one.id) for one in parts))
+        self._index_keys = keys_of_ids([sql.model.id, *(each.id for each in parts)]) - rows
+        self.unreadable = omissions.keys & rows
+        """The keys of the rows whose history cannot be read."""
         self._sql, self._counters, self._expiry = sql, Counters(table, live), Expiry(table, live)
         self._constraints, self._is_net = constraints, entries.is_net
         self._evidence = ZoneEvidence(table, sql, entries)
@@ -51,15 +68,18 @@ class Safeguards:
 
     def check(self, rows: Sequence[CandidateRow]) -> Iterator[CandidateRow]:
         """Yield each row with the time zone to revert it in, or as a conflict if that is unsafe."""
-        if not self._checks_all and not any(map(self._has_high_id, rows)):
+        if not (self._checks_all or self.unreadable or any(map(self._has_high_id, rows))):
             yield from rows
             return
         conditions = [self._zone_condition(each) for each in rows]
         asked = list(filter(None, conditions))
         zones = self._finder.find(asked) if self._finder else {}
+        lacks_entries = bool(asked and self._omissions.keys & self._index_keys)
         for row, condition in zip(rows, conditions, strict=True):
             outcome, zone = row.outcome, zones.get(condition)
-            reason = self._describe_harm(row)
+            reason = self._describe_loss(outcome) or self._describe_harm(row)
+            if condition and lacks_entries:
+                reason = reason or UNREADABLE
             if condition and not zone:
                 reason = reason or (NO_TIME_ZONE if self._finder else NEEDS_TIDB)
             if reason:
@@ -67,6 +87,15 @@ class Safeguards:
             else:
                 self._look_ahead(outcome)
                 yield replace(row, outcome=replace(outcome, time_zone=zone)) if zone else row
+
+    def _describe_loss(self, outcome: DecidedRow) -> str:
+        """Return why the table's unreadable keys make it unsafe to revert a row, or else ""."""
+        if not self.unreadable:
+            return ""
+        if any(key_of(each) in self.unreadable for each in outcome.states if each):
+            return UNREADABLE
+        is_deleted = outcome.current and outcome.decision.wanted is None
+        return MAYBE_MOVED_IN if is_deleted and not self._has_same_keys else ""
 
     def _has_high_id(self, row: CandidateRow) -> bool:
         """Return whether the change or its undo brings a counter near its limit."""

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.history.scratch import Inserter
+from bkctl.history.sources.omissions import Omissions
 from bkctl.history.undo.marks import MARK_SETTINGS
 from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
 from bkctl.verdict.notice import Message
@@ -182,8 +183,8 @@ def _consecutive(groups: Iterable[StatementGroup]) -> Iterator[list[StatementGro
 class UndoPlan:
     """An undo's pending SQL statements, its conflicts, and its row counts by table and outcome."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
-        self.database = database
+    def __init__(self, database: sqlite3.Connection, omissions: Omissions | None = None) -> None:
+        self.database, self.omissions = database, omissions or Omissions()
         database.executescript(
             "CREATE TABLE groups (id INTEGER PRIMARY KEY, size, has_checks, bytes);"
             "CREATE TABLE steps (number, action, step);"
@@ -208,7 +209,7 @@ class UndoPlan:
     @property
     def is_exact(self) -> bool:
         """Whether the plan reverts everything that was requested, skipping no row or table."""
-        return not self.left_out and not self.total("conflicts")
+        return not self.left_out and not self.total("conflicts") and not self.omissions.losses
 
     @property
     def size(self) -> int:
@@ -285,6 +286,7 @@ class UndoPlan:
         )
         for remark in remarks:
             self.add_remark(remark)
+        self.omissions.add(earlier.omissions.losses)
         self.remaining += [each for each in earlier.remaining if each not in self.remaining]
 
     def batches(self, *, backward: bool = False) -> Iterator[list[StatementGroup]]:

@@ -18,6 +18,7 @@ from bkctl.history.scratch import Inserter
 from bkctl.history.undo.decide import Author, Row, Write
 from bkctl.history.undo.row_ids import rows_by_original_id
 from bkctl.history.undo.statements import TableStatements
+from bkctl.keys import NO_KEYS, KeySet
 
 SCHEMA = """
     -- In the order of keys and commits. A lock has no images; `is_vacant` if the key had no row.
@@ -107,15 +108,24 @@ class TableWrites:
             database.execute(f"DELETE FROM {name}")
 
     def read(
-        self, history: History, part: PhysicalTable, author_of: Callable[[Version], Author]
+        self,
+        history: History,
+        part: PhysicalTable,
+        author_of: Callable[[Version], Author],
+        skipped: KeySet = NO_KEYS,
     ) -> None:
-        """Add the writes to a table or partition that its newest definition can decode."""
+        """Add the writes to a table or partition that its newest definition can decode.
+
+        The rows with the keys `skipped` are left out.
+        """
         usable = (each for each in part.definitions if not part.describe_exchange(each))
         since = 0 if history.is_net else next(usable).since
         writes = Inserter(self.database, "writes")
         read = rows_by_original_id if self.sql.has_substitutes else changed_rows
         selected, other, undo = Author
         for row in read(history, part):
+            if skipped.ranges and row.key in skipped:
+                continue
             value, doubt, author, is_written = row.before, row.doubt, other, False
             original: list[bytes | None] = []
             is_overwritten = False

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import LOGICAL_BITS, format_ts
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.history.ddl import Ddl
@@ -95,7 +96,7 @@ def print_transactions_json(
 
 def describe_ddl(ddl: Ddl) -> str:
     """Return a DDL statement and its time on one line."""
-    return f"DDL at {_time(ddl.commit_ts)}: {_statement(ddl)}"
+    return f"DDL at {_time(ddl.commit_ts)}: {private(_statement(ddl))}"
 
 
 def _line(transaction: CommittedTransaction) -> str:

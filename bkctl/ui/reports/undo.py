@@ -13,6 +13,7 @@ from bkctl.history.undo.steps import Conflict, UndoPlan
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
 from bkctl.ui.terminal.printable import printable
+from bkctl.user_data import private, unmarked
 
 _OUTCOMES = ("delete", "update", "insert", "already_reverted", "conflicts", "overwritten")
 _PLANNED = (
@@ -36,7 +37,7 @@ def summary_lines(plan: UndoPlan, *, is_applied: bool) -> Iterator[str]:
             for outcome, label in zip(_OUTCOMES, _APPLIED if is_applied else _PLANNED, strict=True)
             if counts[outcome]
         ]
-        yield f"{table}: {', '.join(listed) or 'no row is reverted'}"
+        yield f"{private(table)}: {', '.join(listed) or 'no row is reverted'}"
 
 
 def print_script(
@@ -51,7 +52,7 @@ def print_script(
     write = sys.stdout.buffer.write
 
     def comment(text: str) -> None:
-        write(f"-- {printable(text)}\n".encode())
+        write(f"-- {printable(unmarked(text))}\n".encode())
 
     for line in chain(title.splitlines(), summary_lines(plan, is_applied=False)):
         comment(line)
@@ -59,7 +60,7 @@ def print_script(
         comment(f"{table} is left out: {reason}")
     for table, damage in plan.remaining:
         comment(f"damage remains in {table}: {damage}")
-    for line in _row_lines(plan):
+    for line in chain(map(str, plan.omissions.notices()), _row_lines(plan)):
         comment(line)
     prefix = "-- uncertain: " if is_uncertain else ""
     for statement in script(plan, is_atomic=is_atomic):
@@ -112,7 +113,7 @@ def print_undo_json(
             ("uncertain_statements", OutputRows(_STATEMENT, statements if is_uncertain else ())),
             ("gc_holds", OutputRows(("service", "until"), gc_holds)),
         ],
-        fields,
+        {**(fields or {}), **plan.omissions.fields()},
     )
 
 

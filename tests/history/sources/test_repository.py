@@ -122,7 +122,7 @@ def test_the_net_difference_skips_equal_values(tmp_path, is_incremental):
     backup(tmp_path / "b", 20, {5: rows}, 10 if is_incremental else 0, auto_inc_id=2)
     with backup_history(LocalStorage(tmp_path), 15, None) as history:
         assert (history.start_ts, history.end_ts, history.is_net) == (10, 20, True)
-        assert all(f"backup {name} (1970" in history.notes[0] for name in "ab")
+        assert all(f"backup {name} (1970" in str(history.notes[0]) for name in "ab")
         assert not list(history.changed(SCHEMAS, SCHEMAS_END))
         wanted = [(1, b"a", b"b"), (3, LONG, None), (4, None, LONG), (9, b"a", None)]
         assert of_table(history, 5) == [

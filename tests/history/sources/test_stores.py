@@ -57,7 +57,7 @@ def test_a_committed_secondary_lock_is_a_version_and_a_gap_is_an_error(tmp_path:
             KeyHistory(b"b", LONG, [Version(21, 20, LONG + b"b")]),
         ]
         assert [each.key for each in history.changed(b"a\0", b"c")] == [b"b"]
-        assert "record no GC safe point" in " ".join(history.notes)
+        assert "record no GC safe point" in " ".join(map(str, history.notes))
         with pytest.raises(RangesFailedError, match="specify all of the cluster's stores"):
             list(history.changed(b"", b"e"))
         with pytest.raises(KeyIsLockedError):
@@ -133,7 +133,7 @@ def test_corrupt_blocks_are_read_from_other_replicas_even_for_old_values(tmp_pat
     all_stores = sources(tmp_path / "stores/*")
     with open_history(all_stores, 25, END_TS) as history:
         assert {each.key: each.before for each in history.changed(b"", b"")} == ROWS
-        assert str(first) in " ".join(history.notes)
+        assert str(first) in " ".join(map(str, history.notes))
     corrupt(third, "default", KEYS[3])
     with open_history(all_stores, 25, END_TS) as history, pytest.raises(CorruptionError):
         list(history.changed(b"", b""))
@@ -176,7 +176,7 @@ def test_commits_ahead_of_the_clock_are_not_omitted(tmp_path: Path) -> None:
         list(history.changed(b"", b""))
     with open_history(sources(tmp_path / "store"), 1, ahead + 1) as history:
         assert len(list(history.changed(b"", b""))) == 1
-        assert "is in the future" in history.notes[-1]
+        assert "is in the future" in str(history.notes[-1])
 
 
 def test_pd_holds_back_gc_while_stores_are_read(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ from bkctl.tidb.schema.table_info import (
     Name,
 )
 from bkctl.tidb.values.decode_column import DATE, DECIMAL, LONG, LONGLONG, TINY
+from bkctl.user_data import unmarked
 from tests.history.undo.world import MemoryHistory
 from tests.tidb import made
 from tests.tidb.sql_values import signed
@@ -204,7 +205,7 @@ def test_returning_row_is_listed_if_it_has_missed_a_backfill(value):
     plan = planned(ddl, {1: (1, 5), TXN: None}, {1: (1, 5), 30: (2, 5, value)})
     assert statements(plan) == ["(`id`, `a`, `b`, `c`) VALUES (1, 1, 5, 0)"]
     assert [each.reason for each in plan.conflicts()] == [NOT_FILLED] * bool(value)
-    assert "added since (c)" in plan.notes[0]
+    assert "added since (c)" in unmarked(str(plan.notes[0]))
 
 
 @pytest.mark.parametrize(

@@ -41,7 +41,7 @@ def test_servers_that_were_not_reached_are_named(monkeypatch):
     assert reloaded(monkeypatch, "mysql.bind_info", SERVERS) == (
         ["proxy", "near"],
         [
-            "far:4000 (TiDB at far:4000 cannot be reached: timed out)",
+            "far:4000 (it cannot be reached)",
             "foreign:4000 (from here, that address leads to another cluster)",
             "the server with the DDL ID 4 (TiDB does not show its address)",
         ],
