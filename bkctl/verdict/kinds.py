@@ -126,10 +126,31 @@ class Kind(Enum):
 
     # Authentication.
     NOT_ADOPTED = Rule(
+        Level.SUSPECTED,
+        "not_adopted",
+        "backup {backup} has no HMAC and is not adopted, so anybody may have written it; if you "
+        "trust it, verify it with --adopt",
+        error=WrongBackupError,
+    )
+    PLANTED_PLAINTEXT = Rule(
         Level.FORGED,
         "not_adopted",
-        "backup {backup} is refused: {reason}",
+        "backup {backup} is refused: it is neither encrypted nor adopted, so anybody may have "
+        "written it; if you trust it, read it without the key",
         error=DamagedBackupError,
+    )
+    CHANGED_SINCE_ADOPTION = Rule(
+        Level.FORGED,
+        "not_adopted",
+        "backup {backup} is refused: it has no HMAC, and has changed since it was adopted; use "
+        "another copy, or rename it if it is a new backup",
+        error=DamagedBackupError,
+    )
+    LOST_REPORT = Rule(
+        Level.LEFT_OUT,
+        "incomplete",
+        "backup {backup}: backupmeta.report is missing or corrupt, so the sealed copy of its main "
+        "fields is used, and the warnings of its run are unknown",
     )
 
     # The choice of a backup.

@@ -56,6 +56,8 @@ class Verification(Struct, frozen=True):
     - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
     - `is_removed`: the backup was deleted before its verification ended.
     - `denial`: the error about the first of the backup's files that the storage refuses, or "".
+    - `adoption_id`: with --adopt, the ID under which the backup is adopted if it is valid.
+    - `unusable_bases`: the base backups that `damages` names.
     """
 
     name: str
@@ -82,6 +84,8 @@ class Verification(Struct, frozen=True):
     corrupt: tuple[OpenFinding, ...] = ()
     is_removed: bool = False
     denial: str = ""
+    adoption_id: str = ""
+    unusable_bases: frozenset[str] = frozenset()
 
     @property
     def status(self) -> str:
@@ -107,9 +111,8 @@ class Verification(Struct, frozen=True):
         """
         damages, errors = list(self.damages), list(self.errors)
         for base in bases:
-            unusable = f"its base backup {base.name} is not usable: "
-            if base.corrupt and not any(each.what.startswith(unusable) for each in damages):
-                damages.append(Finding(META_NAME, None, unusable + base.corrupt[0].message))
+            if base.corrupt and base.name not in self.unusable_bases:
+                damages.append(unusable_base(base.name, base.corrupt[0].message))
             elif base.errors or base.is_removed:
                 errors.append(f"its base backup {base.name} could not be verified")
         return replace(self, damages=tuple(damages), errors=tuple(errors))
@@ -145,6 +148,11 @@ class Verification(Struct, frozen=True):
         if self.differences is not None:
             document["differences"] = self.differences.to_json_dict()
         return document
+
+
+def unusable_base(name: str, why: str) -> Finding:
+    """Return the damage of a backup whose base backup `name` is corrupt."""
+    return Finding(META_NAME, None, f"its base backup {name} is not usable: {why}")
 
 
 def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:

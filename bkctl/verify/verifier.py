@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import NO_KEYS, KeySet
@@ -20,11 +23,13 @@ from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.process.events import Doubt, Listener
 from bkctl.remote.topology.backup_hosts import sample_objects
-from bkctl.repository.backup_dir.directory import list_backups
+from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
+from bkctl.repository.catalog.adoption import adopt
+from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import (
     NOT_RECORDED,
     CheckRecords,
@@ -40,26 +45,29 @@ from bkctl.repository.catalog.listing import (
     read_catalog,
     root_name,
 )
+from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_backup
 from bkctl.repository.catalog.log_entries import unknown_entry_warnings
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data
-from bkctl.repository.catalog.summary import BackupState
+from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.read.gate import catalog_of, objections
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
-from bkctl.verdict.notice import Notify, routine
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice, Notify, routine
 from bkctl.verify.against.chain_plan import ComparedChain, read_chain
 from bkctl.verify.against.comparison_plan import Against
 from bkctl.verify.against.difference_counts import Differences
 from bkctl.verify.files.file import WRONG_HASH, Finding, group_files_by_range
 from bkctl.verify.files.log_backup import LogChecker
-from bkctl.verify.files.metadata import check_metadata
+from bkctl.verify.files.metadata import CheckedMetadata, check_metadata
 from bkctl.verify.files.subset import Subset
 from bkctl.verify.jobs.dispatcher import VerifyWorkers
 from bkctl.verify.jobs.messages import CheckJob, JobResult
 from bkctl.verify.level import Level
 from bkctl.verify.records import record_backup, record_comparisons, record_files
-from bkctl.verify.result import PartRead, Verification
+from bkctl.verify.result import PartRead, Verification, unusable_base
 from bkctl.verify.store_comparison import StoreComparison
 
 if TYPE_CHECKING:
@@ -82,6 +90,7 @@ class Verifier:
         cipher: Cipher | None = None,
         *,
         allow_gaps: bool = False,
+        adopts: bool = False,
         subset: Subset | None = None,
         log_keys: LogKeys = NO_LOG_KEYS,
         work_dir: Path | None = None,
@@ -91,12 +100,13 @@ class Verifier:
 
         `cipher` decrypts files, which only deep verification needs. With `allow_gaps`, gaps in a
         backup chain are reported but do not count as corruption. With `subset`, only that subset of
-        each backup's files is read. `notify` receives warnings. Errors from `open_storage`
-        propagate.
+        each backup's files is read. If the run `adopts` backups, it passes each result to `adopt`.
+        `notify` receives warnings and notices. Errors from `open_storage` propagate.
         """
         self._cipher, self._log_keys, self._work_dir = cipher, log_keys, work_dir
         self._allow_gaps, self._subset, self._notify = allow_gaps, subset, notify
-        self._spec = storage
+        self._spec, self._adopts = storage, adopts
+        self._objections: dict[str, list[Notice]] = {}
         self._level = level
         self._storage = open_storage(storage)
         self.workers, self._records = VerifyWorkers(jobs), CheckRecords(self._storage)
@@ -171,6 +181,13 @@ class Verifier:
             # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
             message = f"{found.name}: {NOT_RECORDED}: {e}"
             self._notify(message if before or found.status != "ok" else routine(message))
+
+    def adopt(self, found: Verification) -> Verification:
+        """Adopt a backup that has passed its verification, and return a result that says so."""
+        if not found.adoption_id or found.status != "ok":
+            return found
+        adopt(self._storage, self.catalog.chains.look_up(found.name).subject, found.adoption_id)
+        return replace(found, notices=(*found.notices, "the backup is now adopted"))
 
     def nested_logs(self) -> set[str]:
         """Return the names of the br log backups in the repository's directories."""
@@ -258,6 +275,7 @@ class Verifier:
         part_read: PartRead | None = None
         level, notices = self._level, _extra_files_notice(description.extra_files)
         corrupt = _to_record(description.findings, Level.SIZE)
+        own, own_id = self._without_hmac(backup_dir, description)
         if meta is not None:
             try:
                 if has_other_key:
@@ -268,6 +286,7 @@ class Verifier:
                 if needs_key:
                     raise
                 level = Level.SHA256 if level is Level.DEEP else level
+                own_id = ""
                 notices += (f"its records were not checked: {e}",)
             jobs = self._check_jobs(name, meta, level)
             if self._subset is not None:
@@ -285,7 +304,8 @@ class Verifier:
                 results += compared.results
         damages = [*description.findings, *(f for result in results for f in result.findings)]
         missing, holes, uncovered = self._check_chain(name)
-        damages += missing + self._check_plaintext(name, meta)
+        forgeries = self._check_adoption(name, own, will_adopt=bool(own_id))
+        damages += missing + (forgeries or self._check_plaintext(name, meta))
         if not (missing or holes or uncovered):
             notices += tuple(filter(None, [missing_data(self.catalog.chains.look_up(name))]))
         if not self._allow_gaps:
@@ -312,6 +332,8 @@ class Verifier:
             damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
             lost=() if description.report is None else description.report.lost,
             uncertain=() if description.report is None else description.report.uncertain,
+            adoption_id=own_id,
+            unusable_bases=frozenset(each.name for each in self._unusable_bases(name)),
         )
 
     def verify_log(
@@ -378,12 +400,7 @@ class Verifier:
             is_alone = isinstance(open_backup(self._storage, name), RootBackupDir)
             needs_base = backup.facts.base or (backup.facts.br_tables and not is_alone)
             return [Finding(META_NAME, None, why)] if needs_base else [], (), NO_KEYS
-        checked = self._checks.with_files(chain[:-1]).chains
-        findings = [
-            Finding(META_NAME, None, f"its base backup {each.name} is not usable: {each.remark}")
-            for each in (checked.look_up(base.name) for base in chain[:-1])
-            if not each.is_complete
-        ]
+        findings = [unusable_base(each.name, each.remark) for each in self._unusable_bases(name)]
         if problem := chains.base_problem(backup):
             findings.append(Finding(META_NAME, None, problem))
         try:
@@ -398,6 +415,57 @@ class Verifier:
             return findings, (), NO_KEYS  # The check of its own metadata reports that.
         excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
         return findings, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
+
+    def _unusable_bases(self, name: str) -> list[BackupSummary]:
+        """Return the base backups of `name` whose metadata or listing shows damage."""
+        chains = self.catalog.chains
+        if chains.is_orphan(backup := chains.look_up(name)):
+            return []
+        bases = chains.chain_of(backup)[:-1]
+        checked = self._checks.with_files(bases).chains
+        return [each for base in bases if not (each := checked.look_up(base.name)).is_complete]
+
+    def _without_hmac(
+        self, backup_dir: BackupDir, checked: CheckedMetadata
+    ) -> tuple[LoadedBackup | None, str]:
+        """Return a backup if there is a key but no HMAC, and its ID if this run adopts backups."""
+        stored = checked.stored
+        if stored is None or stored.trust is not Trust.UNAUTHENTICATED or self._cipher is None:
+            return None, ""
+        if self._adopts and isinstance(backup_dir, RootBackupDir):
+            raise UsageError(
+                f"{self._storage.url}: cannot adopt a backup at its own URL; specify the URL of "
+                "its repository, and its name"
+            )
+        own_id = adoption_id(backup_dir, stored.sha256) if self._adopts else ""
+        return LoadedBackup(backup_dir, stored, checked.report), own_id
+
+    def _check_adoption(
+        self, name: str, own: LoadedBackup | None, *, will_adopt: bool
+    ) -> list[Finding]:
+        """Tell of unadopted backups in the chain of `name`, and return the forged ones as damage.
+
+        `own` is that backup, if it has no HMAC and there is a key.
+        """
+
+        def judge(backup: LoadedBackup) -> None:
+            adoptions = catalog_of(self._spec, backup, self.catalog, is_needed=True).adoptions
+            adoptions.is_required |= self._adopts
+            self._objections[backup.name] = list(objections([backup], adoptions))
+
+        if own is not None:
+            judge(own)
+        chains, damages = self.catalog.chains, []
+        for each in chains.ancestry(chains.look_up(name)):
+            if each.is_unadopted and each.name not in self._objections:
+                with suppress(CorruptionError, UsageError):  # `_check_chain` reports it.
+                    judge(load_backup(open_backup(self._storage, each.name)))
+            for found in self._objections.get(each.name, ()):
+                if found.kind is not Kind.NOT_ADOPTED:
+                    damages.append(Finding(META_NAME, None, str(found)))
+                elif not (will_adopt if each.name == name else self._adopts):
+                    self._notify(found)
+        return damages
 
     def _check_plaintext(self, name: str, meta: BackupMeta | None) -> list[Finding]:
         """Warn of plaintext in the chain of `name` if there is a key, or return it as damage."""

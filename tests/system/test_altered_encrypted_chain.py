@@ -299,7 +299,12 @@ def test_a_backup_poses_as_one_without_an_hmac(site, name, pose):
     if pose in ("stripped", "unmarked", "br"):
         kept = ".sst", "/backupmeta"
         files = {k: v for k, v in files.items() if not k.startswith(name) or k.endswith(kept)}
-    check_reads(site, files, rng, 3)
+    if (name, pose) == ("incr", "earlier"):  # No other backup proves that it was replaced.
+        site.lay_out(files)
+        done, _ = site.scan(name)
+        assert (done.code in (2, 8), site.check(Site.scan, "latest").code) == (True, 8)
+    else:
+        check_reads(site, files, rng, 3)
 
 
 def test_skip_damaged_loses_only_the_altered_chunk(site):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 import os
 import random
 import shutil
@@ -11,54 +10,16 @@ import shutil
 import pytest
 
 from bkctl.codec.cipher import Cipher
-from bkctl.repository.backup_dir.sealed_claim import open_claim
 from bkctl.repository.catalog import cache, summary
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
-from tests.support.earlier_format import without_hmac
-from tests.support.system.repositories import Site
+from tests.support.system.encrypted_site import KEY, EncryptedSite
 
 pytestmark = pytest.mark.usefixtures("one_process")
-KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "11" * 16
 OTHER_KEY = *KEY[:3], "22" * 16
 PLAINTEXT = "--crypter.method", "plaintext"
 FILTER = "--filter", "test.a"
-
-
-class EncryptedSite(Site):
-    def earlier_format(self, name, age, *options):
-        """Take an encrypted backup with plaintext metadata and no HMAC, as 0.23 did."""
-        with without_hmac():
-            self.backup(name, age, *KEY, *options)
-        lock, cipher = self.repo / name / "backup.lock", Cipher(KEY[1], bytes.fromhex(KEY[3]))
-        claim = json.loads(open_claim(lock.read_bytes(), name, cipher))
-        lock.write_text(json.dumps({k: v for k, v in claim.items() if k != "run_id"}))
-        shutil.rmtree(self.repo / ".bkctl-cache", ignore_errors=True)
-
-    def plant(self, name, age, *options):
-        """Add a plaintext backup that was taken into another repository."""
-        elsewhere = copy.copy(self)
-        elsewhere.repo = self.repo.with_name("elsewhere")
-        elsewhere.backup(name, age, *options)
-        shutil.move(elsewhere.repo / name, self.repo / name)
-
-    def scan(self, *args):
-        return self.run("scan", *args, "--json", "--limit", 1, *KEY)
-
-    def restore(self, *args):
-        shutil.rmtree(target := self.repo.with_name("restored"), ignore_errors=True)
-        return self.run("restore", *args, "--to", target, *KEY)
-
-    def alter(self, name, file="backupmeta", at=40):
-        data = bytearray((path := self.repo / name / file).read_bytes())
-        data[at] ^= 1
-        path.write_bytes(data)
-
-    def pruned(self, *options):
-        done = self.run("prune", "--dry-run", "--json", *options)
-        assert done.code == 0, done.stderr
-        return {each["name"] for each in done.document["backups"] if each["action"] == "remove"}
 
 
 @pytest.fixture(scope="module")
@@ -106,12 +67,13 @@ def test_a_planted_backup_is_neither_latest_nor_a_base_and_is_refused_by_name(si
     site.plant("planted", 2)
     done = site.restore("--json")
     assert (done.code, done.document["backups"]) == (8, ["tue"])
-    assert "planted may be newer, but was skipped: it has no HMAC" in done.stderr
+    assert "planted may be newer, but was skipped: backup planted has no HMAC" in done.stderr
     own_url = bkctl("scan", "--storage", site.repo / "planted", *KEY)
     for done in site.scan("planted"), site.restore("planted"), own_url:
         assert (done.code, done.stdout) == (5, "")
     done = site.run("verify", "planted", *KEY)
-    assert (done.code, "move it to a repository of its own" in done.stdout) == (5, True)
+    assert (done.code, "neither encrypted nor adopted" in done.stdout) == (5, True)
+    assert site.run("verify", "planted", "--adopt", *KEY).code == 5
     assert site.restore("planted", "--overrule", "findings").code == 8
     assert site.run("scan", "planted", "--limit", 1).code == 0
     assert "tue" not in site.pruned("--keep-last", 1, *KEY)

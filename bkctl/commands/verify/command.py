@@ -30,7 +30,8 @@ from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_names
 from bkctl.ui.terminal.output import Page, print_json
-from bkctl.verdict.notice import Message
+from bkctl.verdict.decision import is_doubt
+from bkctl.verdict.notice import Message, Notice
 from bkctl.verify.level import Level
 
 if TYPE_CHECKING:
@@ -113,7 +114,7 @@ Example:
 Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
 failed; 2 no such backup, or invalid option; 5 a backup is corrupt, is
 inconsistent or differs from the store, or a log differs from a later
-backup; 129/130/143 interrupted.
+backup; 8 a backup is valid, but not adopted; 129/130/143 interrupted.
 """
 _DAMAGE_HINT = (
     "take a new full backup, and check the storage; to save what can still be read, use bkctl "
@@ -131,6 +132,8 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     from bkctl.process.sqlite_files import sqlite_files_in
     from bkctl.verify.verifier import Verifier
 
+    if options.adopt:
+        options = _for_adoption(options)
     names, every, level = options.names, options.every, options.level
     backups, log_backup, subset = options.backups, options.log_backup, options.subset
     if every and names:
@@ -139,12 +142,15 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     is_against = stores.against is not None
     part = None if subset is None else _subset(subset, level, is_against=is_against)
     cipher = options.encryption.cipher()
+    if options.adopt and cipher is None:
+        raise UsageError("--adopt needs the key; specify --crypter.method and --crypter.key-file")
     open_verifier = partial(
         Verifier,
         level=Level.DEEP if level is Level.ROWS else level,
         jobs=bounded_jobs(options.jobs),
         cipher=cipher,
         allow_gaps=options.allow_gaps,
+        adopts=bool(options.adopt),
         subset=part,
         log_keys=log_backup.keys(),
         work_dir=options.access.work_dir,
@@ -188,9 +194,20 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     run.finish(is_list=every or len(names or ()) > 1 or (has_backups and has_log))
 
 
+def _for_adoption(options: VerifyOptions) -> VerifyOptions:
+    """Return the options with a level at which every record is decrypted."""
+    if not options.every and LATEST in (options.names or [LATEST]):
+        raise UsageError("--adopt needs the names of the backups that you trust, or --all")
+    if options.subset is not None:
+        raise UsageError("--adopt reads all files; remove --subset")
+    return options if options.level is Level.ROWS else structs.replace(options, level=Level.DEEP)
+
+
 def _notify(message: Message) -> None:
     if isinstance(message, Doubt):
         current_gate().doubt("incomplete", message)
+    elif isinstance(message, Notice) and is_doubt(message):
+        current_gate().verdict.admit([message])
     else:
         notify(message)
 
@@ -246,6 +263,7 @@ class _Run:
                 if is_named or bases is not None:
                     found = self._with_rows(found, spec, verifier.workers)
                 verifier.record(found)
+                found = verifier.adopt(found)
                 if is_named and bases is None and name in known:
                     found = self._noting_bases(found, chains, known[name], wanted)
                 found = _with_place(self._with_tables(found, spec), hosts)
@@ -268,7 +286,8 @@ class _Run:
             return document | ({"bases": list(map(verified, bases))} if bases else {})
 
         for name in names:
-            document = with_chain(name) if name in newest else verified(name)
+            has_bases = name in newest or self._options.adopt
+            document = with_chain(name) if has_bases else verified(name)
             if newest[1:] and name == newest[0]:
                 document |= {"other_chains": list(map(with_chain, newest[1:]))}
             self._documents.append(document)
@@ -466,6 +485,8 @@ def _needing_key(
     chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
     if options.every:
         newest = verifier.newest(options.backups.store_id)
+    elif options.adopt:
+        return {each.name for name in names for each in chains.ancestry(known.get(name))} | {*names}
     chain = [each.name for name in newest[:1] for each in chains.ancestry(known.get(name))]
     if newest and newest[0] in known and chains.base_problem(known[newest[0]]):
         chain = newest[:1]  # The verification reports a base that has another key.

@@ -43,6 +43,17 @@ LevelOption = Annotated[
     ),
 ]
 All = Annotated[bool, option("--all", help="Verify every complete backup.")]
+Adopt = Annotated[
+    bool | None,
+    typer.Option(
+        "--adopt",
+        callback=only_if_given,
+        help=(
+            "Check encrypted backups that have no HMAC, and their bases, at --level deep, and "
+            "trust the valid ones from now on. This option is read only from the command line."
+        ),
+    ),
+]
 SubsetOption = Annotated[
     str | None,
     option(
@@ -109,6 +120,7 @@ class VerifyOptions(OptionGroup, frozen=True):
     backups: Backups = Backups()
     log_backup: LogOptions = LogOptions()
     every: All = False
+    adopt: Adopt = False
     level: LevelOption = Level.SHA256
     subset: SubsetOption = None
     against: AgainstDbs = None

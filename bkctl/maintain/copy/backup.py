@@ -22,7 +22,8 @@ from bkctl.codec.crc32c import crc32c
 from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
-from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.directory import FILES_NAME, FULL_REPORT_NAME, BackupDir
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
 from bkctl.repository.catalog.summary import Claim, cache_summary, parse_claim, settings_in
@@ -71,7 +72,8 @@ class BackupCopy:
 
     The backup is read from the directory `own` and written to the directory `theirs`, which is in
     the repository `target`. The attribute `kept` counts the files that were skipped because an
-    interrupted copy had already transferred them.
+    interrupted copy had already transferred them, and `warnings` names the source's damage that did
+    not stop the copy.
     """
 
     def __init__(
@@ -88,6 +90,7 @@ class BackupCopy:
         self._findings: list[Finding] = []
         self._counting = threading.Lock()
         self.kept = 0
+        self.warnings: list[str] = []
 
     def run(self, check: Callable[[], None], bases: Iterable[str]) -> tuple[Finding, ...]:
         """Copy the backup's files, and write backupmeta last, which makes the copy usable.
@@ -108,17 +111,25 @@ class BackupCopy:
                 raise
             description = check_metadata(self._source_dir, schemas=True)
         stored = description.stored
-        findings = tuple(_blocking_findings(description))
+        spared = {each.file: each for each in self._dispensable(description)}
+        findings = tuple(e for e in _blocking_findings(description) if e.file not in spared)
         if findings or stored is None:
             return findings
         claim = self._source_dir.read_stored_claim()
         self._claim_or_resume(claim, stored.sha256)
         self._sizes = {info.name: info.size for info in self._target_dir.list_files()}
         self._staging = self._target.staging_dir(self._target_dir.name) or self._context.folder
-        map_concurrently(self._copy_if_needed, enumerate(_files_to_copy(description)))
+        public = {REPORT_NAME, FILES_NAME}
+        is_renewed = stored.trust is Trust.AUTHENTICATED and bool(public & spared.keys())
+        skipped = spared.keys() | (public if is_renewed else set())
+        files = (each for each in _files_to_copy(description) if each.name not in skipped)
+        map_concurrently(self._copy_if_needed, enumerate(files))
         if self._findings:
             return tuple(self._findings)
-        self._copy_report_and_tags()
+        self._copy_optional((TAGS_NAME,) if is_renewed else (REPORT_NAME, TAGS_NAME))
+        if is_renewed and description.report is not None:
+            sealed_claim = self._source_dir.published_claim() or b""
+            self._target_dir.write_public_files(stored, description.report, sealed_claim)
         if _identifies_run(claim) and self._target_dir.read_stored_claim() != claim:
             # An earlier release has started this copy.
             self._target.write(self._target_dir.object_name(LOCK_NAME), claim)
@@ -129,7 +140,28 @@ class BackupCopy:
         retain_bases(self._target, bases)
         self._target_dir.publish_copy(meta, check)
         cache_summary(self._target_dir)
+        for name, finding in spared.items():
+            result = "has a new one" if is_renewed and name in public else "is usable without it"
+            self.warnings.append(f"backup {self._source_dir.name}: {finding}; the copy {result}")
         return ()
+
+    def _dispensable(self, description: CheckedMetadata) -> list[Finding]:
+        """Return the problems in those files of an encrypted backup that a restore can do without.
+
+        With the key, each of the two reports stands in for the other. Without it, the list of files
+        must be readable and agree with the directory.
+        """
+        stored, own = description.stored, self._source_dir
+        names = {FULL_REPORT_NAME, REPORT_NAME}
+        if stored is None or stored.trust is Trust.UNAUTHENTICATED:
+            return []
+        lost = {each for each in names if own.storage.stat(own.object_name(each)) is None}
+        if stored.trust is Trust.AUTHENTICATED:
+            names = {FILES_NAME, REPORT_NAME, *lost} if description.report else set()
+        else:
+            is_unlisted = any(each.endswith(".sst") for each in description.extra_files)
+            names = set() if lost == names or (REPORT_NAME in lost and is_unlisted) else lost
+        return [each for each in description.findings if each.file in names]
 
     def _claim_or_resume(self, claim: bytes | None, sha256: bytes) -> None:
         """Reserve the target directory, or resume an earlier copy of the same backup."""
@@ -165,9 +197,9 @@ class BackupCopy:
             return
         self._context.report_bytes(file.size)
 
-    def _copy_report_and_tags(self) -> None:
-        """Copy report.json and tags.json, or remove them from the target if the source has none."""
-        for name in (REPORT_NAME, TAGS_NAME):
+    def _copy_optional(self, names: Iterable[str]) -> None:
+        """Copy the files `names`, or remove them from the target if the source has none."""
+        for name in names:
             try:
                 self._source_dir.open_file(name).close()
             except NotFoundError:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import StrEnum
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import UsageError
 from bkctl.maintain.copy.backup import BackupCopy, CopyContext
@@ -22,6 +23,7 @@ from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, is_repository, make_
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.catalog.adoption import copy_adoptions, record_adoptions
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.listing import finding_by, open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
@@ -128,7 +130,7 @@ def copy(
             plan = make_copy_plan(request, source, target)
             copying = _Copier(request, source, target, lock)
             results = copying.run(plan, advance, is_cancelled)
-    return _result(plan, results, started_at)
+    return _result(replace(plan, warnings=(*plan.warnings, *copying.warnings)), results, started_at)
 
 
 class _Copier:
@@ -139,6 +141,7 @@ class _Copier:
     ) -> None:
         self._request, self._source, self._target, self._lock = request, source, target, lock
         self._bases: dict[str, str] = {}
+        self.warnings: list[str] = []
 
     def run(
         self, plan: CopyPlan, advance: Advance, is_cancelled: Callable[[], bool]
@@ -148,6 +151,9 @@ class _Copier:
         count = FileCounter(sum(e.files for e in facts), sum(e.size for e in facts), advance)
         done: dict[str, Copied] = {}
         records = CheckRecords(self._target)
+        if plan.has_records:
+            copy_adoptions(self._source, self._target, plan.backups)
+            record_adoptions(self._target, plan.adopted)
         with PrivateFolder(_FOLDER, self._request.work_dir) as folder:
             rate = self._request.rate_limit
             bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))
@@ -206,6 +212,7 @@ class _Copier:
             return _make_result(
                 backup, CopyState.LEFT_OUT, why="the backup was deleted before it was copied"
             )
+        self.warnings += each.warnings
         state = CopyState.DAMAGED if findings else CopyState.COPIED
         return _make_result(backup, state, kept=each.kept, findings=findings)
 

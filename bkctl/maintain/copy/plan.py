@@ -10,8 +10,9 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from bkctl.errors import OutageError, ReadError, UsageError
-from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backupmeta.names import LATEST, META_NAME
+from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
+from bkctl.repository.backupmeta.names import LATEST, META_NAME, REPORT_NAME
+from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
@@ -64,6 +65,8 @@ class CopyPlan(Struct, frozen=True):
     - `damaged`: a message, by backup name, for each corrupt copy in the target, which the
       user must remove.
     - `witnesses`: by backup name, the later backup that has found that it may have wrong data.
+    - `adopted`: the selected backups that the key shows to be adopted.
+    - `has_records`: whether the records of checks are readable in both repositories.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -73,6 +76,8 @@ class CopyPlan(Struct, frozen=True):
     damaged: Mapping[str, str] = MappingProxyType({})
     warnings: tuple[Message, ...] = ()
     witnesses: Mapping[str, BackupSummary] = MappingProxyType({})
+    adopted: tuple[BackupSummary, ...] = ()
+    has_records: bool = True
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
@@ -135,7 +140,10 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         for backup, exists in zip(chosen, in_target, strict=True)
         if exists and backup.state is not BackupState.LOG
     ]
-    damaged = _damage_in_target(target, copies, {each.name for each in present}, warnings.append)
+    damaged = _damage_in_target(
+        source, target, copies, {each.name for each in present}, warnings.append
+    )
+    adopted = catalog.adoptions.entries
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
     return CopyPlan(
@@ -146,6 +154,8 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         damaged,
         (*warnings, *_doubts(catalog, chosen)),
         {each.name: later for each in chosen if (later := catalog.chains.corrected_by(each))},
+        tuple(each for each in chosen if each.facts.adoption_id in adopted),
+        not (catalog.checks_error or copies.checks_error),
     )
 
 
@@ -163,7 +173,7 @@ def is_repository(target: Storage) -> bool:
 
 
 def _damage_in_target(
-    target: Storage, catalog: Catalog, names: Collection[str], warn: Notify
+    source: Storage, target: Storage, catalog: Catalog, names: Collection[str], warn: Notify
 ) -> dict[str, str]:
     """Return a message, by name, for each of these copies whose files are known to be corrupt."""
     if not names:
@@ -176,10 +186,21 @@ def _damage_in_target(
     checked = RestoreChecks(target, catalog).with_files(
         each for each in catalog.backups if each.name in names
     )
+
+    def is_as_source(copy: BackupSummary) -> bool:
+        """Return whether a usable copy lacks only a report, which the source has lost too."""
+        lost = {
+            name
+            for name in (REPORT_NAME, FULL_REPORT_NAME)
+            if not (source.stat(f"{copy.name}/{name}") or target.stat(f"{copy.name}/{name}"))
+        }
+        files = {each.file for each in copy.findings if each.kind is FindingKind.FILES}
+        return bool(lost) and copy.is_complete and not copy.is_forged and files <= lost
+
     return {
         each.name: f"the copy in the target is corrupt: {each.damage}"
         for each in checked.backups
-        if each.name in names and each.damage
+        if each.name in names and each.damage and not is_as_source(each)
     }
 
 

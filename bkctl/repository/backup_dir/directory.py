@@ -91,6 +91,8 @@ from bkctl.storage.base import (
     map_concurrently,
 )
 from bkctl.storage.stored import StoredObject, open_stored
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -319,14 +321,30 @@ class BackupDir:
         self._check_readable(plaintext := report.to_json())
         iv, context = cipher.begin_file()
         self._storage.write(self.object_name(FULL_REPORT_NAME), data := context.update(plaintext))
-        listed = [IndexObject(FULL_REPORT_NAME, hashlib.sha256(data).digest(), len(data))]
-        for each in () if meta.tables is None else meta.tables.objects:
-            with self.open_index(each.name) as stored:
-                listed.append(IndexObject(each.name, stored.sha256(), stored.size))
-        self._storage.write(self.object_name(FILES_NAME), files := encode_public_meta(meta, listed))
+        own = IndexObject(FULL_REPORT_NAME, hashlib.sha256(data).digest(), len(data))
+        indexes = () if meta.tables is None else meta.tables.objects
+        files_sha256 = self._store_file_list(meta, [each.name for each in indexes], own)
         hashes = hashlib.sha256(plaintext).digest(), hashlib.sha256(head_of(plaintext)).digest()
         attached = Attachments(iv, *hashes, self._sealed_claim())
-        return encrypt_meta(message, attached, cipher), hashlib.sha256(files).digest()
+        return encrypt_meta(message, attached, cipher), files_sha256
+
+    def _store_file_list(self, meta: BackupMeta, names: Iterable[str], *own: IndexObject) -> bytes:
+        """Write backupmeta.files with the metadata files `own` and `names`; return its hash."""
+        listed = list(own)
+        for name in names:
+            with self.open_index(name) as stored:
+                listed.append(IndexObject(name, stored.sha256(), stored.size))
+        self._storage.write(self.object_name(FILES_NAME), files := encode_public_meta(meta, listed))
+        return hashlib.sha256(files).digest()
+
+    def write_public_files(self, stored: StoredMeta, report: Report, claim: bytes) -> None:
+        """Write the public files of an unpublished copy from what the key shows of its source."""
+        assert self._cipher is not None
+        absent = FILES_NAME, FULL_REPORT_NAME if report.is_salvaged else ""
+        names = (name for name in stored.index_names if name not in absent)
+        report = replace(report, files_sha256=self._store_file_list(stored.meta, names))
+        data = encode_public_report(report, claim, self._cipher)
+        self._storage.write(self.object_name(REPORT_NAME), data)
 
     def publish(
         self, meta: BackupMeta, report: Report, check: Callable[[], None] = lambda: None
@@ -370,6 +388,8 @@ class BackupDir:
         with self._view(StoredObject.of_bytes(data)) as opened:
             source = f"{self.where}: {opened.name} to be written"
             meta = read_meta(opened.plaintext, source, self.open_index)
+        # A public view lists the report, which the source may have lost.
+        meta = replace(meta, files=tuple(e for e in meta.files if e.name != FULL_REPORT_NAME))
         self._storage.discard_staging(self.name)
         self._check_files(meta)
         check()
@@ -669,8 +689,11 @@ class BackupDir:
         backup, this is the authenticated report with its key, and otherwise the public one.
         """
         if found := self._attachments():
-            report = self._read_full_report(found[0], figures_only=figures_only)
-            return replace(report, backupmeta_sha256=found[1])
+            try:
+                report = self._read_full_report(found[0], figures_only=figures_only)
+            except CorruptionError as e:
+                report = self._sealed_report(found[1], e)
+            return replace(report, backupmeta_sha256=found[1], files_sha256=b"")
         public = self._read_plain_report(figures_only=figures_only)
         if public and public.is_public and self._cipher and not self.is_complete():
             return listing.report if (listing := self.read_listing()) else public
@@ -689,6 +712,16 @@ class BackupDir:
                 f"{where}: the file's SHA-256 does not match {META_NAME}, so it is corrupt or was "
                 "altered"
             )
+
+    def _sealed_report(self, meta_sha256: bytes, error: CorruptionError) -> Report:
+        """Return the copy of the full report's head that report.json has, or raise `error`."""
+        listing = self.read_listing()
+        if listing is None or listing.report.backupmeta_sha256 != meta_sha256:
+            raise error
+        is_only_lost = listing.has_ranges and not isinstance(error, ForgedError)
+        if not (is_only_lost or self._storage.salvages_reports):
+            raise error.advising(way_out(Flag.SKIP_DAMAGED))
+        return _as_salvaged(listing.report, has_ranges=listing.has_ranges)
 
     def read_listing(self) -> Listing | None:
         """Return the sealed field of report.json, or None unless the key authenticates the file.
@@ -838,9 +871,13 @@ def _salvage_report(stored: StoredObject, where: str, head_sha256: bytes = b"") 
     if (found := salvage(stored.part(0, stored.size).take(stored.size), head_sha256)) is None:
         return None
     fields, is_checked = found
-    report = replace(Report.read(StoredObject.of_bytes(fields).stream(), where), is_salvaged=True)
+    report = Report.read(StoredObject.of_bytes(fields).stream(), where)
+    return _as_salvaged(report, has_ranges=is_checked)
+
+
+def _as_salvaged(report: Report, *, has_ranges: bool) -> Report:
     doubt = UncoveredKeys(ALL_KEYS.span, 0, f"the key ranges in {REPORT_NAME} may be corrupt")
-    return report if is_checked else replace(report, uncertain=(doubt,))
+    return replace(report, is_salvaged=True, uncertain=report.uncertain if has_ranges else (doubt,))
 
 
 class BackupEntry(Struct, frozen=True):

@@ -49,15 +49,20 @@ _PUBLIC_FIELDS = (
     *("minority", "unknown", "held_back_bytes", "series", "backupmeta_sha256", "files_sha256"),
     *("series_peers", "key_since", "has_holes"),
 )
+_RANGE_LISTS = frozenset({"covered", "uncovered", "gaps", "lost", "uncertain"})
 _LINE = 4096
 _NOT_BOUND = ("format", "min_format", "head_sha256", "sha256")
 
 
 class Listing(Struct, frozen=True):
-    """The sealed field of report.json: the head of the true report, and the run's backup.lock."""
+    """The sealed field of report.json: the head of the true report, and the run's backup.lock.
+
+    The head `has_ranges` unless one of the lists of key ranges was too long for it.
+    """
 
     report: Report
     claim: bytes
+    has_ranges: bool
 
 
 def encode_public_meta(meta: BackupMeta, metadata_files: Iterable[IndexObject]) -> bytes:
@@ -161,7 +166,9 @@ def open_listing(data: bytes, cipher: Cipher, where: str) -> Listing | None:
         return None
     head, claim = json.loads(secret)
     report = Report.read(StoredObject.of_bytes(head.encode()).stream(), where)
-    return Listing(report, claim.encode())
+    unsealed = {name: tuple(document.get(name, ())) for name in ("notes", "minority")}
+    has_ranges = document.keys() & _RANGE_LISTS <= json.loads(head).keys()
+    return Listing(replace(report, **unsealed), claim.encode(), has_ranges)
 
 
 def _context(document: dict[str, Any]) -> bytes:

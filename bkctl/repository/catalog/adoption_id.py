@@ -10,10 +10,6 @@ from bkctl.repository.backupmeta.names import REPORT_NAME
 from bkctl.storage.base import NotFoundError
 from bkctl.storage.stored import open_stored
 
-NOT_ADOPTED = (
-    "it has no HMAC, and was added or changed after this repository's first authenticated backup, "
-    "so anybody may have written it; if you trust it, move it to a repository of its own"
-)
 _MAX_REPORT_BYTES = 1 << 30
 
 
@@ -23,3 +19,8 @@ def adoption_id(backup_dir: BackupDir, meta_sha256: bytes) -> str:
     with suppress(NotFoundError), open_stored(backup_dir.storage, name, _MAX_REPORT_BYTES) as own:
         digest.update(own.sha256())
     return digest.hexdigest()[:32]
+
+
+def id_without_report(meta_sha256: bytes) -> str:
+    """Return the result of `adoption_id` for a backup that has no report."""
+    return hashlib.sha256(meta_sha256).hexdigest()[:32]

@@ -235,6 +235,8 @@ class Chains:
 
         A difference can come from any base backup, so it counts for all that share its full backup.
         """
+        if unadopted := next((each for each in self.ancestry(backup) if each.is_unadopted), None):
+            return f"the chain of {backup.name} {MAY_BE_WRONG} ({unadopted.remark})"
         if (found := self._doubted.get(self._roots.get(backup.name, ""))) is None:
             return ""
         why = found.difference or "a difference from TiKV's checksums was only partly examined"

@@ -55,7 +55,7 @@ class Condition(StrEnum):
     AMBIGUOUS = "ambiguous"
     """`latest` is refused, because it can mean backups of different data."""
     STALE = "stale"
-    """The newest data is too old, or its age is unknown."""
+    """The newest data is too old or is not adopted, or its age is unknown."""
     ARCHIVED = "archived"
     """No further backups are expected, as of a replaced cluster or key, a clone or a pinned one."""
 
@@ -209,12 +209,14 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         key_refusal = checks.key_refusal(chain, request.cipher) if has_key and not found else ""
         forgery, plaintext = checks.plaintext(chain, request.cipher)
         incompleteness = _incompleteness(backups, newest, request.now)
+        current = *chain, *(e for e in backups if e is newest or e.as_of > newest.as_of)
+        unadopted = next((each.remark for each in reversed(current) if each.is_unadopted), "")
         reasons = {
             Condition.WRONG_KEY: key_refusal or forgery,
             Condition.INCOMPLETE: incompleteness,
             Condition.INCONSISTENT: any(each.is_current for each in problems),
             Condition.AMBIGUOUS: not found and ambiguity,
-            Condition.STALE: request.max_age is not None and staleness,
+            Condition.STALE: unadopted or (request.max_age is not None and staleness),
         }
         condition = next((each for each, why in reasons.items() if why), Condition.OK)
         warnings = (
@@ -223,11 +225,13 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             incompleteness,
             *newest.clock_warnings,
             staleness,
+            unadopted,
             forgery or plaintext,
             _unsampled(backups),
             newest.facts.unknown.describe() if newest.facts.unknown else "",
         )
-        if chains.problem(newest) or best is None or any(map(_prevents_access, problems)):
+        has_none = best is None and not newest.is_unadopted
+        if chains.problem(newest) or has_none or any(map(_prevents_access, problems)):
             condition = Condition.DAMAGED
         elif is_retired and (found or not ambiguity):
             condition = Condition.ARCHIVED

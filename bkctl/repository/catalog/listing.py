@@ -31,8 +31,7 @@ from bkctl.repository.backupmeta.names import (
     REPOSITORY_LOCK_NAME,
     is_backup_name,
 )
-from bkctl.repository.catalog.adoption import adopted_by
-from bkctl.repository.catalog.adoption_id import NOT_ADOPTED
+from bkctl.repository.catalog.adoption import Adoptions, read_adoptions
 from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta
@@ -83,7 +82,8 @@ class Catalog(Struct, frozen=True):
 
     `url` is the repository URL, in a form that is safe to display. `checks_error`, unless empty,
     says why the stored verification results cannot be read, and `suspects` then names the backups
-    that may have findings. `clones` are the markers of `bkctl.repository.catalog.clones`.
+    that may have findings. `clones` are the markers of `bkctl.repository.catalog.clones`,
+    and `adopted` has the entries of the records of `bkctl.repository.catalog.adoption`.
     """
 
     url: str
@@ -92,12 +92,18 @@ class Catalog(Struct, frozen=True):
     checks_error: str = ""
     suspects: frozenset[str] = frozenset()
     clones: frozenset[str] = frozenset()
+    adopted: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, url: str, backups: Iterable[BackupSummary]) -> Catalog:
         """Build the catalog of the repository at `url` from the summaries of its backups."""
         by_name = tuple(sorted(backups, key=lambda backup: backup.name))
         return cls(url, by_name, Chains(url, by_name))
+
+    @property
+    def adoptions(self) -> Adoptions:
+        """Which backups without an HMAC are adopted."""
+        return Adoptions(self.backups, self.adopted)
 
     @property
     def renamed(self) -> tuple[BackupSummary, ...]:
@@ -137,6 +143,7 @@ class Catalog(Struct, frozen=True):
             checks_error=self.checks_error,
             suspects=self.suspects,
             clones=self.clones,
+            adopted=self.adopted,
         )
 
     def without_suspects(self) -> Catalog:
@@ -260,10 +267,12 @@ class Catalog(Struct, frozen=True):
                 found[backup.subject] = own
         return found
 
-    def report_warnings(self, chosen: BackupSummary) -> Iterator[str]:
+    def report_warnings(self, chosen: BackupSummary) -> Iterator[Message]:
         """Yield a warning for each report in a backup's chain that is corrupt."""
         for each in self.chains.ancestry(chosen):
-            if each.report_damage:
+            if each.facts.is_salvaged and each.facts.trust is Trust.AUTHENTICATED:
+                yield Notice(Kind.LOST_REPORT, {"backup": each.name})
+            elif each.report_damage:
                 yield f"backup {each.name}: {each.report_damage}"
             elif each.facts.is_salvaged:
                 yield f"backup {each.name}: {REPORT_NAME} is corrupt, so only a part of it is used"
@@ -286,12 +295,12 @@ class Catalog(Struct, frozen=True):
 
         These are corrupt or unreadable backups that may be newer, and those of a recent clone.
         """
-        chain = self.chains.ancestry(chosen)
-        for each in (each for each in self.backups if each not in chain):
+        chain = {each.name for each in self.chains.ancestry(chosen)}
+        for each in (each for each in self.backups if each.name not in chain):
             may_be_newer = _may_be_newer(each, chosen, at, store_id)
             if each.is_unadopted:
                 if may_be_newer and not _has_less(each, chosen):
-                    values = {"backup": each.name, "reason": NOT_ADOPTED}
+                    values = {"backup": each.name, "reason": each.remark}
                     yield Notice(Kind.SKIPPED_UNADOPTED, values)
             elif each.has_corrupt_metadata and (each.is_forged or may_be_newer):
                 yield Notice(Kind.SKIPPED_CORRUPT, {"backup": each.name})
@@ -385,30 +394,23 @@ def read_catalog(
     )
     if to_show and backups and all(summaries.failures.get(backup.name) for backup in backups):
         raise summaries.failures[backups[0].name]
-    backups = list(_with_adoption(_with_known_scopes(backups)))
+    backups = _with_known_scopes(backups)
     skipped = summaries.failures.keys()
     try:
         findings = CheckRecords(storage).all_findings(skipped) if CHECKS_FOLDER in names else {}
         clones = CheckRecords(storage).clones() if CHECKS_FOLDER in names else frozenset()
+        adopted = frozenset(read_adoptions(storage, backups) if CHECKS_FOLDER in names else ())
     except (UnavailableError, ReadError) as e:
         if isinstance(e, OutageError) and not to_show:
             raise
+        backups = list(map(Adoptions(backups).marked, backups))
         suspects = _suspects(storage, [each for each in backups if each.is_complete])
         return replace(Catalog.of(storage.url, backups), checks_error=str(e), suspects=suspects)
+    backups = list(map(Adoptions(backups, adopted).marked, backups))
     if all(is_marked(clones, e.facts.cluster_id, e.sites) for e in backups if e.is_whole):
         clones = frozenset()  # The original's backups are gone, so the repository is the clone's.
     marked = with_clones_marked(clones, list(_with_findings(backups, findings)))
-    return _with_inherited(replace(Catalog.of(storage.url, marked), clones=clones))
-
-
-def _with_adoption(backups: Sequence[BackupSummary]) -> Iterator[BackupSummary]:
-    """Mark the backups without an HMAC that no authenticated backup has adopted."""
-    adopted = adopted_by(backups)
-    for each in backups:
-        if adopted is None or not each.facts.adoption_id or each.facts.adoption_id in adopted:
-            yield each
-        else:
-            yield replace(each, is_unadopted=True, remark=NOT_ADOPTED)
+    return _with_inherited(replace(Catalog.of(storage.url, marked), clones=clones, adopted=adopted))
 
 
 def _with_known_scopes(backups: Sequence[BackupSummary]) -> list[BackupSummary]:
@@ -461,7 +463,7 @@ def read_catalog_for(
 
     while briefs := {each.name: each for each in choose(catalog) if each.is_brief}:
         catalog = catalog.updated(read_many(in_full, briefs.values()))
-        catalog = catalog.updated(_with_adoption(catalog.backups))
+        catalog = catalog.updated(map(catalog.adoptions.marked, catalog.backups))
     return catalog
 
 

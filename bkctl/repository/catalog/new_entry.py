@@ -10,24 +10,25 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backupmeta.authenticated_meta import Trust
-from bkctl.repository.catalog.adoption import adopted_by, unauthenticated_in
+from bkctl.repository.catalog.adoption import record_adoptions, unauthenticated_in
 from bkctl.repository.catalog.chain_coverage import link_of
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.scope import BackupScope, series_id
-from bkctl.repository.catalog.summary import BackupState, BackupSummary, parse_claim, scope_of_run
-from bkctl.storage.base import DeniedError, NotFoundError
+from bkctl.repository.catalog.summary import BackupSummary, parse_claim, scope_of_run
+from bkctl.storage.base import DeniedError, NoSpaceError, NotFoundError
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.directory import BackupDir
     from bkctl.repository.backup_dir.report import Report
     from bkctl.repository.backupmeta.meta import BackupMeta
 
-_UNKNOWN = BackupState.UNREADABLE, BackupState.DAMAGED, BackupState.ENCRYPTED
-
 
 def with_catalog_fields(backup_dir: BackupDir, meta: BackupMeta, report: Report) -> Report:
-    """Return the report to publish. Without a key, it is unchanged, and nothing is read."""
+    """Return the report to publish, and record its adoptions.
+
+    Without a key, it is unchanged, and nothing is read.
+    """
     storage = backup_dir.storage
     if storage.meta_cipher is None or storage.is_overlay(backup_dir.name):
         return report
@@ -39,9 +40,14 @@ def with_catalog_fields(backup_dir: BackupDir, meta: BackupMeta, report: Report)
     earlier = [each for each in catalog.backups if each.facts.adoption_id]
     peers = {e.facts.short_hash for e in earlier if series and e.facts.scope == scope}
     sources = _chain_of(catalog, report.merged_sha256)
+    adopted = _to_adopt(catalog, earlier, storage.meta_cipher.check_value)
+    with suppress(DeniedError, NoSpaceError):  # The report has them too.
+        record_adoptions(storage, adopted)
+    # The IDs of deleted backups stay, for copies that keep them longer. Their names become free.
+    entries = catalog.adoptions.ids.union(*((e.facts.adoption_id, e.subject) for e in adopted))
     return replace(
         report,
-        adopted=_to_adopt(catalog, earlier, storage.meta_cipher.check_value),
+        adopted=tuple(sorted(entries)),
         series=series,
         series_peers=tuple(sorted(peers)),
         key_since=_key_since(catalog, report, storage.meta_cipher.check_value) if series else 0,
@@ -58,16 +64,16 @@ def _key_since(catalog: Catalog, report: Report, own_key: str) -> int:
     return min(filter(None, (*times, report.end_ts)), default=0)
 
 
-def _to_adopt(catalog: Catalog, earlier: Sequence[BackupSummary], own_key: str) -> tuple[str, ...]:
-    if (adopted := adopted_by(catalog.backups)) is None:
-        # After a rotation, the previous key's list is unreadable. It had no later backup.
-        if others := [each.as_of for each in catalog.backups if each.facts.trust is Trust.PUBLIC]:
-            since = min(others)
-            earlier = [e for e in earlier if e.as_of < since or e.facts.key_check == own_key]
-        return tuple(sorted({each.facts.adoption_id for each in earlier}))
-    # The entries of deleted backups stay until the last one goes, for copies that keep them longer.
-    is_needed = earlier or any(each.state in _UNKNOWN for each in catalog.backups)
-    return tuple(sorted(adopted)) if is_needed else ()
+def _to_adopt(
+    catalog: Catalog, earlier: Sequence[BackupSummary], own_key: str
+) -> list[BackupSummary]:
+    """Return those of the `earlier` backups, which have no HMAC, that the new backup adopts."""
+    found = [each for each in earlier if not each.is_unadopted]
+    others = [each.as_of for each in catalog.backups if each.facts.trust is Trust.PUBLIC]
+    if catalog.adoptions.is_required or not others:
+        return found
+    # After a rotation, the previous key's list is unreadable. It had no later backup.
+    return [each for each in found if each.as_of < min(others) or each.facts.key_check == own_key]
 
 
 def _chain_of(catalog: Catalog, sha256: bytes) -> list[BackupSummary]:

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backupmeta.authenticated_meta import Trust
-from bkctl.repository.catalog.adoption_id import NOT_ADOPTED
 from bkctl.repository.catalog.chain_coverage import ChainHole, ChainSoFar
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
@@ -131,8 +130,6 @@ class RestoreChecks:
 
         A backup that records a key's fingerprint counts as encrypted, unless it is the `suspect`.
         """
-        if unadopted := next((each for each in chain if each.is_unadopted), None):
-            return f"backup {unadopted.name} is refused: {NOT_ADOPTED}", ""
         plain = [e for e in chain if e.name == suspect or (e.facts.files and not e.facts.key_check)]
         if cipher is None or not plain:
             return "", ""

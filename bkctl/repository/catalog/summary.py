@@ -34,7 +34,7 @@ from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import CorruptionError, ReadError, StorageError, UnknownFormatError, UsageError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
+from bkctl.repository.backup_dir.directory import DELETED_FIELD, FULL_REPORT_NAME, BackupDir
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, Marks, read_marks
 from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report, StoreSequence
@@ -54,7 +54,7 @@ from bkctl.repository.backupmeta.names import (
     REPORT_NAME,
 )
 from bkctl.repository.catalog import cache
-from bkctl.repository.catalog.adoption_id import NOT_ADOPTED, adoption_id
+from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
 from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.catalog.meta_totals import MetaTotals
@@ -293,8 +293,8 @@ class BackupSummary(Struct, frozen=True):
       `least_br` and `api_version` are unknown.
     - `report_damage`: how the report of a complete backup is corrupt, or "".
     - `is_clone`: whether it is of a clone of the cluster that owns the repository.
-    - `is_forged`: whether the key shows that its metadata is not what bkctl has published.
-    - `is_unadopted`: whether the key rejects it for having no HMAC; see the module `adoption`.
+    - `is_forged`: whether the key shows that its metadata is not what was published or adopted.
+    - `is_unadopted`: whether it has no HMAC, and is therefore used only by name; see `adoption`.
     """
 
     name: str
@@ -333,15 +333,15 @@ class BackupSummary(Struct, frozen=True):
         """The known corruption of this backup's own files, or ""."""
         if self.state is BackupState.DAMAGED:
             return self.remark or "it cannot be read"
-        if self.is_unadopted:
-            return NOT_ADOPTED
+        if self.is_unadopted and self.is_forged:
+            return self.remark
         recorded = (each.message for each in self.findings if each.kind is FindingKind.FILES)
         return next(recorded, self.report_damage)
 
     @property
     def has_corrupt_metadata(self) -> bool:
         """Whether backupmeta or the report is corrupt, so that `latest` prefers other backups."""
-        return self.state is BackupState.DAMAGED or bool(self.report_damage) or self.is_unadopted
+        return self.state is BackupState.DAMAGED or bool(self.report_damage)
 
     @property
     def difference(self) -> str:
@@ -367,7 +367,7 @@ class BackupSummary(Struct, frozen=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether the backup is complete, is not partial, and is not rejected by the key."""
+        """Whether the backup is complete, is not partial, and needs no adoption."""
         return self.is_complete and not (self.facts.is_partial or self.is_unadopted)
 
     @property
@@ -640,6 +640,8 @@ def _read_run(backup_dir: BackupDir, read_claim: Callable[[], bytes | None]) -> 
         run.remark = str(e)
     try:
         run.report = backup_dir.read_report(figures_only=bool(run.claim and run.claim.mode))
+        if run.report and run.report.is_salvaged and backup_dir.trust() is Trust.AUTHENTICATED:
+            run.remark = run.report_damage = f"{FULL_REPORT_NAME} is missing or corrupt"
     except CorruptionError as e:
         run.remark = run.remark or str(e)
         run.report_damage = str(e).removeprefix(f"{backup_dir.where}: ")

@@ -14,8 +14,8 @@ from bkctl.codec.tso import format_ts
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
-from bkctl.repository.catalog.adoption import adopted_by, describe_unauthenticated
-from bkctl.repository.catalog.adoption_id import NOT_ADOPTED, adoption_id
+from bkctl.repository.catalog.adoption import Adoptions, describe_unauthenticated
+from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.file_stats import parse_origin
 from bkctl.repository.catalog.latest import series_key
@@ -63,8 +63,8 @@ class ReadGate:
         )
         is_own_url = not last.backup_dir.object_name("")
         if without_hmac or (renamed and is_own_url):
-            catalog = _catalog_of(spec, stored[0], catalog, is_needed=True)
-            self._check_adopted(without_hmac, catalog)
+            catalog = catalog_of(spec, stored[0], catalog, is_needed=True)
+            self.verdict.admit(objections(without_hmac, catalog.adoptions))
             if renamed and is_own_url:  # Otherwise the catalog has checked a name that was given.
                 catalog.check_name(last.name, renamed.name)
         if renamed and last.stored.trust is Trust.AUTHENTICATED:
@@ -72,15 +72,9 @@ class ReadGate:
         for each in new:
             if each in without_hmac or (each.report and each.report.has_unauthenticated_source):
                 self._unauthenticated[each.name] = None
+            if each not in without_hmac and each.report and each.report.is_salvaged:
+                self.verdict.admit([Notice(Kind.LOST_REPORT, {"backup": each.name})])
             self._authenticated.add((each.backup_dir.where, each.stored.sha256))
-
-    def _check_adopted(self, backups: Iterable[LoadedBackup], catalog: Catalog) -> None:
-        if (adopted := adopted_by(catalog.backups)) is None:
-            return
-        for each in backups:
-            if adoption_id(each.backup_dir, each.stored.sha256) not in adopted:
-                values = {"backup": each.name, "reason": NOT_ADOPTED}
-                self.verdict.admit([Notice(Kind.NOT_ADOPTED, values)])
 
     def admit(
         self,
@@ -146,6 +140,15 @@ class ReadGate:
             yield f"backup {name} was published as {original}, and ends at {format_ts(end_ts)}"
 
 
+def objections(backups: Iterable[LoadedBackup], adoptions: Adoptions) -> Iterator[Notice]:
+    """Yield what the key has against `backups`, which have no HMAC."""
+    for each in backups:
+        sha256 = each.stored.sha256
+        own_id = adoption_id(each.backup_dir, sha256)
+        if found := adoptions.objection(each.name, sha256, own_id, is_plaintext=each.is_plaintext):
+            yield found
+
+
 def _stored(chain: LoadedChain) -> list[LoadedBackup]:
     return [each for each in chain.backups if not each.backup_dir.storage.is_overlay(each.name)]
 
@@ -165,7 +168,7 @@ def minority_regions(chain: LoadedChain, keys: KeySet) -> Iterator[tuple[str, se
             yield backup.name, (ids - (others - meeting)) or ids
 
 
-def _catalog_of(
+def catalog_of(
     spec: StorageSpec, first: LoadedBackup, catalog: Catalog | None, *, is_needed: bool = False
 ) -> Catalog:
     """Return the catalog of a chain's repository, which is the parent of a backup's own URL.
@@ -194,7 +197,7 @@ def _catalog_of(
 def findings_of(spec: StorageSpec, chain: LoadedChain, catalog: Catalog | None) -> list[Notice]:
     """Return what checks have recorded against a chain in `spec`, whose `catalog` may be known."""
     stored = _stored(chain)
-    catalog = _catalog_of(spec, stored[0], catalog)
+    catalog = catalog_of(spec, stored[0], catalog)
     if not (found := list(_findings(chain, stored, catalog))):
         return []
     alternative = {"alternative": _alternative(chain.summary(stored[-1]), catalog)}

@@ -48,7 +48,8 @@ def _check(backup_dir: BackupDir) -> tuple[LoadedBackup | None, list[Finding]]:
     """
     checked = check_metadata(backup_dir)
     for finding in checked.findings:
-        if finding.file == FULL_REPORT_NAME:  # It says which keys are read from which backup.
+        # The report says which keys are read from which backup.
+        if finding.file == FULL_REPORT_NAME and checked.report is None:
             return None, [Finding(META_NAME, None, f"{finding.file}: {finding.what}")]
     stored = checked.stored
     needed = {META_NAME, *(file.name for file in (stored.meta.files if stored else ()))}

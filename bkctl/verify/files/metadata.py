@@ -92,7 +92,7 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMe
         findings += _check_ranges(meta)
     if stored.trust is Trust.AUTHENTICATED:
         listed, problems = _check_public_files(backup_dir, stored)
-        findings += problems
+        findings += [*_check_full_report(backup_dir, report), *problems]
     statistics: tuple[StatsObject, ...] = ()
     if meta.tables is not None:
         objects = meta.tables.unopened if schemas else ()
@@ -119,6 +119,13 @@ def check_metadata(backup_dir: BackupDir, *, schemas: bool = False) -> CheckedMe
     findings += wrong_sizes
     extra_files = _find_extra_files(stored, statistics, sizes)
     return CheckedMetadata(meta, report, tuple(findings), stored, statistics, extra_files, listed)
+
+
+def _check_full_report(backup_dir: BackupDir, report: Report | None) -> Iterator[Finding]:
+    """Yield a problem if only a part of an authenticated report, or its copy, could be read."""
+    if report is not None and report.is_salvaged:
+        is_there = backup_dir.storage.stat(backup_dir.object_name(FULL_REPORT_NAME))
+        yield Finding(FULL_REPORT_NAME, None, "is corrupt" if is_there else "is missing")
 
 
 def _check_public_files(

@@ -173,6 +173,8 @@ def test_only_the_authentic_head_of_a_corrupt_report_is_salvaged(repository, at)
         with BackupDir(storage, "b").open_index("backupmeta") as stored:
             iv = authenticate(stored, CIPHER, "").attached.report_iv
         rewrite(path, CIPHER.at(iv, 0).update(replace(true, end_ts=1).to_json()))
+        assert BackupDir(storage, "b").read_report().end_ts == true.end_ts
+        (repository / "b/report.json").unlink()
         with pytest.raises(ForgedError):
             BackupDir(storage, "b").read_report()
 

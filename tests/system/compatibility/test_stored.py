@@ -98,6 +98,8 @@ def test_a_chain_is_copied_and_kept_by_prune(stored: Stored, tmp_path: Path) -> 
     pruned = bkctl("prune", "--keep-last", 1, "--storage", copied, "--dry-run", "--json")
     found = {each["name"]: each["action"] for each in pruned.document["backups"]}
     assert found == dict.fromkeys(ENDS[:3], "keep")
+    assert bkctl("prune", "--keep-last", 1, "--storage", copied).code == 0
+    assert scanned(copied, "third") == stored.pairs("third")
 
 
 def test_an_encrypted_chain_can_be_read_and_extended(stored: Stored, tmp_path: Path) -> None:
@@ -111,6 +113,40 @@ def test_an_encrypted_chain_can_be_read_and_extended(stored: Stored, tmp_path: P
         verified = bkctl("verify", "--all", "--storage", chain, *options)
         assert verified.code == 0, verified.stdout + verified.stderr
     assert scanned(chain, "latest", *CIPHER) == stored.pairs("third")
+
+
+def test_an_encrypted_chain_opens_from_a_pruned_off_site_copy(
+    stored: Stored, tmp_path: Path
+) -> None:
+    """The source deletes the chain after the upgrade, and only the copy keeps it."""
+    source, copied = tmp_path / "source", tmp_path / "copied"
+    shutil.copytree(stored.folder / "encrypted", source)
+    assert stored.backup(source, "third", "third", *CIPHER).code == 0
+    assert bkctl("copy", source, copied).code == 0
+    assert bkctl("delete", "second", "first", "--storage", source).code == 0
+    assert stored.backup(source, "last", "last", "--resolve-locks", *CIPHER).code == 0
+    assert bkctl("copy", source, copied).code == 0
+    assert bkctl("pin", "second", "--storage", copied).code == 0
+    assert bkctl("prune", "--keep-last", 1, "--storage", copied).code == 0
+    assert {each.parent.name for each in copied.glob("*/backupmeta")} == {"first", "second", "last"}
+    for end in "first", "second", "last":
+        assert scanned(copied, end, *CIPHER) == stored.pairs(end)
+
+
+def test_an_encrypted_chain_that_the_upgraded_source_never_had_opens_and_is_adopted(
+    stored: Stored, tmp_path: Path
+) -> None:
+    source, copied = tmp_path / "source", tmp_path / "copied"
+    shutil.copytree(stored.folder / "encrypted", copied)
+    assert stored.backup(source, "third", "third", *CIPHER).code == 0
+    assert bkctl("copy", source, copied).code == 0
+    has_hmac = (copied / "second/backupmeta.report").exists()
+    assert scanned(copied, "second", *CIPHER, code=0 if has_hmac else 8) == stored.pairs("second")
+    assert bkctl("verify", "second", "--adopt", "--storage", copied, *CIPHER).code == 0
+    assert bkctl("prune", "--keep-last", 3, "--storage", copied).code == 0
+    assert bkctl("copy", copied, source, "second").code == 0
+    for repository in source, copied:
+        assert scanned(repository, "second", *CIPHER) == stored.pairs("second")
 
 
 def test_a_missing_key_is_refused_after_an_encrypted_chain(stored: Stored, tmp_path: Path) -> None:
