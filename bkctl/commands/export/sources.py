@@ -91,13 +91,10 @@ def open_chain_contents(
             backup = BackupChoice(spec, name, at, backups.store_id, cipher, gate)
             wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir, preview=check)
             wanted = structs.replace(wanted, check=partial(_check_stop, stop), jobs=request.jobs)
-            advice = "Select other tables with --filter, or pass --allow-gaps to export the rest"
             replay = stack.enter_context(
                 replayed(
                     log_backup,
                     wanted,
-                    allow_gaps=request.allow_gaps,
-                    advice=advice,
                     skips_damaged=request.skips_damaged,
                     pd=options.pd,
                     tls=tls,

@@ -26,7 +26,7 @@ from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime.cross_check import keep_cross_check
-from bkctl.commands.runtime.verdict import current_gate
+from bkctl.commands.runtime.verdict import current_gate, current_verdict
 from bkctl.errors import BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
 from bkctl.verdict.notice import routine
@@ -416,6 +416,7 @@ def _log_history(
             cluster=stack.enter_context(running_cluster(sources.pd, tls, log)),
             admit=partial(_admit, sources, rules),
             repository=sources.backups.spec(cipher),
+            verdict=current_verdict(),
         )
         earlier = stack.enter_context(opened)
         keep_cross_check(lambda: earlier.cross_check)

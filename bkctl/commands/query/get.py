@@ -8,17 +8,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from bkctl.commands.framework.declare import option, parse_point
+from bkctl.commands.framework.declare import only_if_given, option, parse_point
+from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.key_range import check_no_keyspace, recorded_keyspace_id
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
+from bkctl.commands.options.overrule import OverruleFindings
 from bkctl.commands.options.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.commands.runtime.verdict import current_gate
+from bkctl.commands.runtime.verdict import current_gate, current_verdict
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import keyspace_key_range
 from bkctl.tidb.tablecodec import table_of
@@ -26,12 +28,15 @@ from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.decision import finished_code
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from bkctl.codec.cipher import Cipher
-    from bkctl.repository.read.chain_reader import ChainReader
+    from bkctl.repository.read.chain_reader import Answer, ChainReader
+    from bkctl.repository.read.chain_salvage import ChainSalvage
     from bkctl.repository.read.row_decoder import RowReader
     from bkctl.storage.url import StorageSpec
     from bkctl.tidb.schema.named_keys import NamedKeys
@@ -60,9 +65,10 @@ Example:
 Exit codes: 0 found; 1 not found (stderr and --json say why), or failure (--json
 prints nothing); 2 no such backup, or invalid option; 3 the backup does not cover
 the key; 5 the backup is corrupt; 7 the key was backed up without a Raft quorum;
-8 the answer is uncertain, or a check has found wrong data; 129/130/143 interrupted.
+8 the key is lost (--skip-damaged) or uncertain, or a check has found wrong data;
+129/130/143 interrupted.
 """
-NOT_FOUND, NOT_COVERED, _UNCERTAIN = 1, 3, 8
+NOT_FOUND, NOT_COVERED = 1, 3
 
 Key = Annotated[
     str,
@@ -90,6 +96,31 @@ class BackupChoiceOptions(Backups, frozen=True):
             ),
         ),
     ] = None
+
+
+class FlawedData(OptionGroup, frozen=True):
+    """Options
+
+    The options that lift refusals, which the command's verdict reads.
+    """
+
+    skip_damaged: Annotated[
+        bool,
+        option(
+            "--skip-damaged",
+            help="Skip corrupt data instead of failing, and list the skipped keys.",
+        ),
+    ] = False
+    # In a configuration file, this option is meant for backups.
+    allow_gaps: Annotated[
+        bool,
+        typer.Option(
+            "--allow-gaps",
+            callback=only_if_given,
+            help="Exit with 8 instead of 3 if the backup does not cover some of the keys.",
+        ),
+    ] = False
+    overrule: OverruleFindings = None
 
 
 Backup = Annotated[
@@ -124,6 +155,7 @@ def get(
     key_format: FormatOfKey = KeyFormat.HEX,
     keyspace: Keyspace = None,
     value_only: ValueOnly = False,
+    flawed: FlawedData,
     encryption: Encryption,
     output: Output,
 ) -> None:
@@ -144,7 +176,9 @@ def get(
         found = names.key(key.strip()) if has_name else raw_key
         return found, found + b"\0"
 
-    with open_reader(backup, backups, log_backup, encryption.cipher(), window) as reader:
+    cipher = encryption.cipher()
+    spec = backups.spec(cipher, skips_damaged=flawed.skip_damaged)
+    with open_reader(backup, backups, log_backup, cipher, window) as (reader, salvage):
         if has_name:
             raw_key = reader.named_keys(key).key(key.strip())
         if keyspace is not None:
@@ -152,8 +186,7 @@ def get(
             raw_key = keyspace_key_range(
                 recorded_keyspace_id(keyspace, reader), raw_key, b"", is_raw=is_raw
             )[0]
-        answer = reader.get(raw_key)
-        code = _check_key(reader, backups.spec(reader.cipher), raw_key)
+        answer, code = _look_up(reader, salvage, spec, raw_key)
         is_found = answer.state is KeyState.FOUND
         if is_found and value_only:
             sys.stdout.buffer.write(answer.value or b"")
@@ -166,24 +199,39 @@ def get(
     if not is_found:
         missing = answers.missing_line(answer, reader.backups, reader.end_ts)
         log.info(answer.state.value, missing)
-        code = NOT_COVERED if answer.state is KeyState.NOT_COVERED else code or NOT_FOUND
+        code = code or NOT_FOUND
     if code:
         raise typer.Exit(code)
 
 
-def _check_key(reader: ChainReader, spec: StorageSpec, raw_key: bytes) -> int:
-    """Warn of what is recorded against a key's answer, and return the exit code for that."""
+def _look_up(
+    reader: ChainReader, salvage: ChainSalvage | None, spec: StorageSpec, raw_key: bytes
+) -> tuple[Answer, int]:
+    """Read a key, and warn of what is known against the answer. Also return the exit code."""
     from bkctl.keys import KeyRange, KeySet
+    from bkctl.repository.read.chain_reader import KeyState
 
-    keys, gate = KeySet.of([KeyRange(raw_key, raw_key + b"\0")]), current_gate()
-    reader.admit(gate, spec, keys)
+    keys = KeySet.of([KeyRange(raw_key, raw_key + b"\0")])
+    reader.admit(current_gate(), spec, keys)
+    for each in (lost := [] if salvage is None else salvage.examine(keys)):
+        log.warning("lost", f"the key is lost: {each.reason}")
+    answer = (reader if salvage is None else salvage.reader()).get(raw_key)
     for each in (uncertain := reader.uncertain(keys)):
         log.warning(
             "note",
             f"the key is uncertain, so the answer may be wrong: {each.reason}. Compare it with "
             "another backup if you have one",
         )
-    return gate.verdict.exit_code(_UNCERTAIN if uncertain else 0)
+    is_covered = answer.state is not KeyState.NOT_COVERED
+    return answer, exit_code(is_partial=bool(lost or uncertain), is_covered=is_covered)
+
+
+def exit_code(*, is_partial: bool, is_covered: bool) -> int:
+    """Return the exit code of an answer, by whether keys are lost or uncertain, or not covered."""
+    verdict = current_verdict()
+    if not (is_partial or is_covered or verdict.allows(Flag.ALLOW_GAPS)):
+        return NOT_COVERED
+    return verdict.exit_code(finished_code(is_partial=is_partial or not is_covered))
 
 
 def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> None:
@@ -205,33 +253,36 @@ def open_reader(
     log_backup: LogOptions,
     cipher: Cipher | None,
     window: Callable[[NamedKeys], tuple[bytes, bytes]],
-    *,
-    skips_damaged: bool | None = None,
-) -> Iterator[ChainReader]:
+) -> Iterator[tuple[ChainReader, ChainSalvage | None]]:
     """Open the selected backup chain, and yield its reader; warn about skipped backups.
 
     With --log, the log backup is first applied to the key range that the function `window` returns.
-    `skips_damaged` is the value of --skip-damaged, or None if the command has no such option.
+    With --skip-damaged, the reader serves for the schemas, and the salvage for the other keys.
     """
     from bkctl.repository.read.chain_reader import BackupChoice
+    from bkctl.repository.read.chain_salvage import salvaging
+    from bkctl.repository.read.lost_keys import advising_skip_damaged
     from bkctl.storage.url import open_storage
 
-    spec = backups.spec(cipher, skips_damaged=bool(skips_damaged))
+    skips_damaged = current_verdict().allows(Flag.SKIP_DAMAGED)
+    spec = backups.spec(cipher, skips_damaged=skips_damaged)
     backup = BackupChoice(spec, name, backups.at, backups.store_id, cipher, current_gate())
     with ExitStack() as stack:
         if log_backup.log_url is not None:
             from bkctl.pitr.replay.backup import ReplayRequest, select_keys
 
             request = ReplayRequest(backup, select_keys(None, window))
-            replay = stack.enter_context(
-                replayed(log_backup, request, allow_gaps=True, skips_damaged=skips_damaged)
-            )
+            replay = stack.enter_context(replayed(log_backup, request, skips_damaged=skips_damaged))
             backup = BackupChoice(replay.storage, replay.name, None, backups.store_id, cipher)
         reader = backup.open(stack.enter_context(open_storage(backup.storage)))
         current_gate().authenticate(spec, reader.chain, reader.catalog)
         warn_of_skipped(reader.warnings)
         log_cross_check()
-        yield reader
+        stack.enter_context(advising_skip_damaged(is_set=skips_damaged))
+        salvage = stack.enter_context(salvaging(reader)) if skips_damaged else None
+        yield reader if salvage is None else salvage.schema_reader()[0], salvage
+        for message in () if salvage is None else salvage.warnings:
+            log.tell(message, "note")
 
 
 def row_reader(reader: ChainReader) -> RowReader:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import shlex
 import sys
 from collections.abc import Iterator
@@ -17,10 +16,11 @@ from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.output import Output
 from bkctl.commands.query.get import (
-    NOT_COVERED,
     Backup,
     BackupChoiceOptions,
+    FlawedData,
     check_choice,
+    exit_code,
     open_reader,
     row_reader,
 )
@@ -31,6 +31,7 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import FormattedRows, OutputRows, Page, print_json_lists
+from bkctl.user_data import unmarked
 
 if TYPE_CHECKING:
     from bkctl.keys import KeySet
@@ -74,13 +75,6 @@ Limit = Annotated[
         "--limit", metavar="N", min=0, help="Maximum number of keys to print, or 0 for no limit."
     ),
 ]
-SkipDamaged = Annotated[
-    bool,
-    option(
-        "--skip-damaged", help="Skip corrupt data instead of failing, and list the skipped keys."
-    ),
-]
-_PARTIAL = 8
 _MAX_SHOWN = 50
 
 
@@ -91,35 +85,21 @@ def scan(
     log_backup: LogOptions,
     keys: KeysOfKeyspace,
     limit: Limit = 100,
-    skip_damaged: SkipDamaged = False,
+    flawed: FlawedData,
     encryption: Encryption,
     output: Output,
 ) -> None:
     """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
     from bkctl.process.heap import keep_memory
     from bkctl.repository.read.chain_reader import BackupChoice
-    from bkctl.repository.read.chain_salvage import salvaging
-    from bkctl.repository.read.lost_keys import advising_skip_damaged
 
     check_choice(backup, backups.at, log_backup)
     keys.check_in_backup()  # report invalid options before reading the repository
     cipher = encryption.cipher()
-    spec = backups.spec(cipher, skips_damaged=skip_damaged)
+    spec = backups.spec(cipher, skips_damaged=flawed.skip_damaged)
     keys = keys.resolved_in(BackupChoice(spec, backup, backups.at, backups.store_id, cipher))
     keep_memory()
-    opened = open_reader(
-        backup,
-        backups,
-        log_backup,
-        cipher,
-        keys.window_among,
-        skips_damaged=skip_damaged,
-    )
-    with opened as reader, contextlib.ExitStack() as stack:
-        stack.enter_context(advising_skip_damaged(is_set=skip_damaged))
-        salvage = stack.enter_context(salvaging(reader)) if skip_damaged else None
-        if salvage is not None:
-            reader = salvage.schema_reader()[0]
+    with open_reader(backup, backups, log_backup, cipher, keys.window_among) as (reader, salvage):
         if keys.named:
             start, end = keys.resolve_named_range(reader.named_keys(*keys.named))
         else:
@@ -130,8 +110,6 @@ def scan(
         else:
             _print(found)
         reader.admit(current_gate(), spec, found.scanned())
-        for message in () if salvage is None else salvage.warnings:
-            log.warning("note", message)
         for each in found.lost[:_MAX_SHOWN]:
             log.warning("lost", f"lost: {found.tables.describe(each)}")
         if (more := len(found.lost) - _MAX_SHOWN) > 0:
@@ -147,10 +125,8 @@ def scan(
                 f"no backup in the chain covers keys {missing}, so they are not shown; use "
                 "another backup for them",
             )
-        if found.lost or uncertain:
-            raise typer.Exit(_PARTIAL)
-        if missing:
-            raise typer.Exit(NOT_COVERED)
+    if code := exit_code(is_partial=bool(found.lost or uncertain), is_covered=not missing):
+        raise typer.Exit(code)
 
 
 class _LimitedScan:
@@ -259,7 +235,7 @@ def _format_key_argument(raw_key: bytes) -> str:
     """Format a key as a command-line argument, using its table name if that is known."""
     if naming.table_name(table_of(raw_key) or 0) is None:
         return raw_key.hex().upper()
-    return shlex.quote(describe_key(raw_key))
+    return shlex.quote(unmarked(describe_key(raw_key)))
 
 
 def _print_json(found: _LimitedScan) -> None:

@@ -370,21 +370,13 @@ def with_log(
         request.fetching.work_dir,
         jobs=min(request.fetching.jobs, cores()),
         preview=preview,
+        # The live rows of a gap are overwritten only in a table that the user has named.
+        omits_gaps=cluster.as_new and request.tables is None,
     )
-    can_skip = not (request.update or cluster.as_new)
-    skips_damaged = request.skips_damaged if can_skip else None
-    advice = "Select other tables with --filter"
-    if not has_tidb:
-        advice += (
-            ", restore with --tidb, which rebuilds indexes, or pass --allow-gaps to restore "
-            "without these keys"
-        )
     with replayed(
         options.log_backup,
         wanted,
-        allow_gaps=request.allow_gaps,
-        advice=advice,
-        skips_damaged=skips_damaged,
+        skips_damaged=None if request.update or cluster.as_new else request.skips_damaged,
         pd=cluster.pd,
         tls=tls,
         progress=options.progress.value,

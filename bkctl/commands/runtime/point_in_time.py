@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING
 
@@ -11,15 +11,14 @@ from msgspec.structs import replace
 
 from bkctl.commands.runtime.cross_check import keep_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.commands.runtime.verdict import current_gate
-from bkctl.errors import CorruptionError, UsageError
-from bkctl.process.events import Doubt
+from bkctl.errors import CorruptionError
 from bkctl.ui.terminal import log
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
     from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest
-    from bkctl.pitr.replay.gaps import LogGap
     from bkctl.security import Tls
 
 
@@ -28,35 +27,26 @@ def replayed(
     options: LogOptions,
     request: ReplayRequest,
     *,
-    allow_gaps: bool,
-    advice: str = "",
-    skips_damaged: bool | None = None,
+    skips_damaged: bool | None,
     pd: str | None = None,
     tls: Tls | None = None,
     progress: str = "none",
 ) -> Iterator[ReplayedBackup]:
     """Apply a log backup to its base backup, and yield the result as a temporary backup.
 
-    The result has the requested keys at the requested time. If the log lacks some of these keys,
-    raise UsageError with `advice`, or only warn with `allow_gaps`. The cluster at `pd` is used to
-    detect such keys, if it wrote the log. `skips_damaged` is the value of --skip-damaged, or None
-    if the command cannot take that option.
+    The result has the requested keys at the requested time, as far as the command's verdict admits
+    their gaps. The cluster at `pd` is used to detect gaps, if it wrote the log. `skips_damaged` is
+    the value of --skip-damaged, or None if the command cannot take that option.
     """
     from bkctl.maintain.fetch.progress import FetchProgress
     from bkctl.pitr.log.damage import LogSalvage
     from bkctl.pitr.log.part_reader import DamagedLogError
     from bkctl.pitr.replay.backup import replaying
     from bkctl.pitr.replay.witnesses import running_cluster
-    from bkctl.repository.read.lost_keys import SKIP_DAMAGED_ADVICE
     from bkctl.ui.progress.transfer import TransferLine
 
     def show(step: str, files: int, total_files: int, size: int, total_size: int) -> None:
         line.show(FetchProgress(files, total_files, size, total_size, step))
-
-    def refuse(gaps: Sequence[LogGap]) -> None:
-        if gaps and not allow_gaps:
-            more = f" (and {len(gaps) - 1:,} more)" if gaps[1:] else ""
-            raise UsageError(f"cannot apply the log: {gaps[0].reason}{more}. {advice}")
 
     def preview(backup: ReplayedBackup) -> None:
         assert check is not None
@@ -67,7 +57,7 @@ def replayed(
                 raise
 
     started_at, check = time.monotonic(), request.preview
-    request = replace(request, show=show, refuse=refuse, preview=preview if check else None)
+    request = replace(request, show=show, preview=preview if check else None)
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
         with (
@@ -81,15 +71,10 @@ def replayed(
                 replay = stack.enter_context(replaying(request, view, cluster))
             except DamagedLogError as e:
                 if skips_damaged is False:
-                    raise DamagedLogError(f"{e}; {SKIP_DAMAGED_ADVICE}") from e
+                    e.advising(way_out(Flag.SKIP_DAMAGED))
                 raise
         for message in salvage.warnings:
             log.warning("note", message)
-        for doubt in (each for each in replay.warnings if isinstance(each, Doubt)):
-            current_gate().doubt("incomplete", doubt)
         warn_of_skipped(replay.warnings)
-        refuse(replay.gaps)
-        for gap in replay.gaps:
-            current_gate().doubt("gaps", gap.reason)
         keep_cross_check(lambda: replay.cross_check)
         yield replace(replay, seconds=time.monotonic() - started_at)

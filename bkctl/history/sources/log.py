@@ -15,14 +15,14 @@ import contextlib
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence, Set
-from functools import cached_property
+from functools import cached_property, partial
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.history.model import (
     MOST_BYTES,
     MOST_VERSIONS,
@@ -32,33 +32,35 @@ from bkctl.history.model import (
     Schemas,
     Version,
 )
-from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
 from bkctl.pitr.log.backup import LogBackup
-from bkctl.pitr.log.base import open_base, recovery_point, replay_start
+from bkctl.pitr.log.base import missing_writes, open_base, recovery_point, replay_start
+from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.cross_check import CrossCheck
-from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
-from bkctl.pitr.replay.loss_signs import OVERRULING, LossSign, SignFinder, settings_ids
+from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.capacity import cores
-from bkctl.process.events import Doubt
 from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.gate import minority_regions
+from bkctl.repository.read.lost_keys import Loss, TablesByKey
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
-from bkctl.tidb.tablecodec import META, META_KEYS, SCHEMA_KEYS, TablePart, row_of, table_of
-from bkctl.verdict.notice import Message, routine
+from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
+from bkctl.user_data import private, private_key
+from bkctl.verdict.decision import Verdict, way_out
+from bkctl.verdict.kinds import Flag, Kind
+from bkctl.verdict.notice import Message, Notice, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -67,7 +69,8 @@ if TYPE_CHECKING:
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
 # For a listing, the older commits of a table are all read only if they are in fewer parts.
 _MOST_AUDITED_PARTS = 100
-_SYSTEM = Needed(database=lambda each: each.is_system)
+_DAMAGED = "the row's old values are unknown, because corrupt files were skipped"
+_NOT_IN_BASE = "the row's old values are unknown, because the base backup does not have them"
 _UNPROVEN = (
     "nothing in the log proves that the row is new: its table was empty, so an import may have "
     "added it. A log backup does not record imported rows"
@@ -87,24 +90,33 @@ def log_history(
     cluster: Witness | None = None,
     admit: Callable[[History, ChainReader], None] = lambda history, chain: None,
     repository: StorageSpec | None = None,
+    verdict: Verdict | None = None,
 ) -> Iterator[_LogHistory]:
     """Yield the history of (`start_ts`, `end_ts`] from a log and the repository `storage`.
 
     An `end_ts` of None means the log's checkpoint. `cluster` is the log's running cluster, and
     `admit` may refuse the base backup. Raise UsageError if the log does not cover the time range,
     or does not reach back to a backup. With `repository`, the location of `storage`, workers
-    compare the log with later backups.
+    compare the log with later backups. `verdict` gets the gaps of the keys as they are read.
     """
-    end_ts = log.range.end_ts if end_ts is None else end_ts
+    end_ts, verdict = log.range.end_ts if end_ts is None else end_ts, verdict or Verdict()
+    if verdict.allows(Flag.SKIP_DAMAGED):
+        log = log.salvaging(LogSalvage())
     log.check_covers(start_ts, end_ts)
     log = log.checked_by(storage).needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
     with contextlib.closing(ChainValues(storage, chain)) as values, log.spooling(work_dir) as view:
-        history = _LogHistory(storage, chain, values, view, start_ts, end_ts, work_dir, cluster)
-        if repository is not None:
-            history.use_workers(repository)
-        admit(history, chain)
-        yield history
+        try:
+            times = start_ts, end_ts
+            history = _LogHistory(storage, chain, values, view, *times, work_dir, cluster, verdict)
+            if repository is not None:
+                history.use_workers(repository)
+            admit(history, chain)
+            yield history
+        except DamagedBackupError as e:
+            if not e.advice:
+                e.advising(way_out(Flag.SKIP_DAMAGED))
+            raise
 
 
 def _whole_tables(keys: KeySet) -> KeySet:
@@ -128,14 +140,16 @@ class _LogHistory:
         end_ts: int,
         work_dir: Path | None,
         cluster: Witness | None,
+        verdict: Verdict,
     ) -> None:
+        self._admit = verdict.admit
         self._chain, self._values, self._log, self._work_dir = chain, values, log, work_dir
         self.start_ts, self.end_ts = start_ts, end_ts
         self._replay_start = replay_start(chain, log)
         base = LogBaseChain(storage, chain, values, lambda needed: self.schemas(needed)[1])
         window = LogWindow(log, self._replay_start, end_ts, work_dir)
         self._gaps = GapFinder(window, base, cluster)
-        self._signs: dict[int, SignFinder] = {}
+        self._without_base: set[int | None] = set()
         self._verdicts: dict[int, AuditResult] = {}
         self._overwritten: dict[int, bool] = {}
         self._ingested: dict[int, str] = {}
@@ -144,7 +158,6 @@ class _LogHistory:
         # The keys whose parts' bounds need no further check: after `start_ts`, and up to it.
         self._checked_newer = self._checked_older = NO_KEYS
         self._assumes_bounds = False
-        self._outdated: list[Message] = []
         self._base_lacks_writes = recovery_point(chain) < self._replay_start
         self._passes: RangePasses | None = None
         self._announced: set[int] = set()
@@ -261,14 +274,26 @@ class _LogHistory:
                     "for signs of rows that it lacks. bkctl undo searches that part too"
                 )
             )
-        notes += self._outdated
+        notes += self._skipped()
         window = LogWindow(self._log, self._replay_start, self.end_ts, self._work_dir)
         for restore in restores_during_base(window):
             known = {id for each in self._schemas.all_tables() for id in each.physical_ids}
-            unknown = keys_of_ids(restore.table_ids - known).ranges
-            if any(self._log.has_parts(self.start_ts, self.end_ts, each, 1) for each in unknown):
-                notes.append(missing_tables(restore))
+            unknown = keys_of_ids(restore.table_ids - known)
+            if any(self._log.has_parts(self.start_ts, self.end_ts, e, 1) for e in unknown.ranges):
+                notes.append(missing_tables(restore, unknown))
         return notes
+
+    def _skipped(self) -> Iterator[Message]:
+        """Yield the damage that --skip-damaged has passed over so far."""
+        if (salvage := self._log.salvage) is None:
+            return
+        yield from salvage.warnings
+        if uncertain := list(salvage.uncertain(ALL_KEYS)):
+            names = {id: e.full_name for e in self._schemas.all_tables() for id in e.physical_ids}
+            tables = TablesByKey(names)
+            for each in uncertain:
+                reason = tables.describe_keys(Loss(each.keys, each.reason), "uncertain keys")
+                yield Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, KeySet((each.keys,)))
 
     @property
     def cross_check(self) -> CrossCheck:
@@ -282,7 +307,8 @@ class _LogHistory:
             # An undo of one transaction asks about each table, which may have lost a part of it.
             self._has_checked_unread = True
             self._check_unread_tables()
-        return self._gaps.difference(physical_id) or self._gaps.unobserved(physical_id)
+        self._admit(gap.notice for gap in self._gaps.difference(physical_id))
+        return self._gaps.unobserved(physical_id)
 
     def _check_unread_tables(self) -> None:
         if self._gaps.has_later_backups:
@@ -299,19 +325,32 @@ class _LogHistory:
         return self._schemas.databases, self._schemas.all_tables(needed)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
-        start_ts = self.start_ts
-        self._check_signs(KeySet.of([KeyRange(start, end)]))
-        if not (keys := self._check_bounds(KeySet.of([KeyRange(start, end)]))):
+        start_ts, keys, salvage = (
+            self.start_ts,
+            KeySet.of([KeyRange(start, end)]),
+            self._log.salvage,
+        )
+        announce = partial(self._announce, keys.ranges)
+        self._admit(self._gaps.signs(keys, in_rows=self._audits_all, expect=announce))
+        if not (keys := self._check_bounds(keys)):
             return
         self._check_base_has_writes(keys)
         uncovered = keys - self._chain.coverage.complete_keys
         cursor = self._values.cursor(end)
 
-        def base_value(key: bytes) -> bytes | None:
+        def base_value(key: bytes) -> tuple[bytes | None, str]:
+            """Return the value, or why it is unknown."""
+            nonlocal cursor
             if uncovered.ranges and key in uncovered:
-                self._check_needs_no_base(key)
-                return None
-            return cursor.get(key)
+                return None, _NOT_IN_BASE if self._lacks_base(key, uncovered) else ""
+            try:
+                return cursor.get(key), ""
+            except CorruptionError:
+                if salvage is None:
+                    raise
+                salvage.add(KeyRange(key, key + b"\0"), "the base backup is corrupt")
+                cursor = self._values.cursor(end)
+                return None, _DAMAGED
 
         log = self._only_changed(keys)
         found = log.versions(self._replay_start, self.end_ts, start, end, self._work_dir)
@@ -329,42 +368,19 @@ class _LogHistory:
                 elif each.kind != LOCK:
                     before, known_at = each.value, each.commit_ts
             if versions:
-                before = before if known_at else base_value(key)
-                doubt = self._doubt(key, known_at if before is not None else None, versions)
+                before, doubt = (before, "") if known_at else base_value(key)
+                if salvage is not None and salvage.affects(key):
+                    doubt = _DAMAGED
+                doubt = doubt or self._doubt(key, None if before is None else known_at, versions)
                 yield KeyHistory(key, before, rest or versions, doubt)
 
-    def _check_signs(self, keys: KeySet) -> None:
-        """Raise UsageError if files seem to be lost after the last backup that checked `keys`."""
-        if not (keys := keys - META_KEYS - self._gaps.passed(keys)):
-            return
-        if self._sign(keys, self._replay_start) is None:
-            return
-        self._announce(keys.ranges)
-        # An undo reads up to the checkpoint, so a backup can check only the earlier part.
-        if sign := self._sign(keys, max(self._replay_start, self._gaps.checked_through(keys))):
-            raise UsageError(f"{self._log.where}: {sign}. {OVERRULING}")
-
-    def _sign(self, keys: KeySet, after_ts: int) -> LossSign | None:
-        if after_ts not in self._signs:
-            self._signs[after_ts] = SignFinder(
-                LogWindow(self._log, after_ts, self.end_ts, self._work_dir),
-                lambda: settings_ids(self.schemas(_SYSTEM)[1]),
-            )
-        return self._signs[after_ts].first(keys if self._audits_all else NO_KEYS)
-
     def _check_base_has_writes(self, keys: KeySet) -> None:
-        """Add a note if some writes to `keys` may be in neither the base backup nor the log."""
+        """Report if some writes to `keys` may be in neither the base backup nor the log."""
         chain = self._chain
         if not self._base_lacks_writes or not (keys := keys & chain.coverage.complete_keys):
             return
         if chain.coverage.through.least(keys) < self._replay_start:
-            note = (
-                f"backup {chain.backups[-1]} may lack writes from before the log's start at "
-                f"{format_ts(self._log.range.start_ts)}, so some old values may be outdated"
-            )
-            has_own_code = any(minority_regions(chain.chain, keys))
-            if not has_own_code or not self._outdated:
-                self._outdated = [note if has_own_code else Doubt(note)]
+            self._admit(missing_writes(chain, keys))
 
     def _doubt(self, key: bytes, known_at: int | None, versions: Sequence[Version]) -> str:
         """Return why a key's value at `start_ts` may be wrong because of ingested rows, or "".
@@ -446,21 +462,28 @@ class _LogHistory:
         until = self._gaps.followed_jobs[1]
         return keys_of_ids(ids_created_after(self._chain, self._log, self._work_dir, until))
 
-    def _check_needs_no_base(self, key: bytes) -> None:
-        """Raise UsageError if `key`, which the base backup omits, may have an old value."""
+    def _lacks_base(self, key: bytes, uncovered: KeySet) -> bool:
+        """Report a gap, and return True, if `key`, which the base omits, may have an old value."""
         if key in self._new_keys or (key.startswith(META) and self._schemas.databases):
-            return
+            return False
         table_id = table_of(key)
         if table_id and any(each.overwrites for each in self._gaps.loads(table_id)):
-            return  # A restore has loaded the table, so its rows get a doubt.
-        tables = self._schemas.all_tables()
-        names = (each.full_name for each in tables if table_id in each.physical_ids)
-        name = next(names, f"with the ID {table_id}")
-        if name == "mysql.tidb" and key.endswith(_MARK_SUFFIX):
-            return
-        what = f"key {key.hex().upper()}" if table_id is None else f"all rows of the table {name}"
-        raise UsageError(
-            f"{self._chain.newest[0].where} does not have {what}, so the old values of the "
-            "changed rows are unknown; specify a repository with a backup of them, or select "
-            "other tables with --filter"
-        )
+            return False  # A restore has loaded the table, so its rows get a doubt.
+        if key.endswith(_MARK_SUFFIX) and self._name(table_id) == "mysql.tidb":
+            return False
+        if table_id not in self._without_base:
+            self._without_base.add(table_id)
+            what = f"key {private_key(key)}"
+            if table_id is not None:
+                what = f"all rows of the table {private(self._name(table_id))}"
+            reason = (
+                f"{self._chain.newest[0].where} does not have {what}, so the old values of the "
+                "changed rows are unknown; specify a repository with a backup of them, or select "
+                "other tables with --filter"
+            )
+            self._admit([LogGap(uncovered, reason).notice])
+        return True
+
+    def _name(self, table_id: int | None) -> str:
+        names = (e.full_name for e in self._schemas.all_tables() if table_id in e.physical_ids)
+        return next(names, f"with the ID {table_id}")

@@ -333,8 +333,7 @@ class LogBackup:
         except DamagedBackupError:
             raise
         except CorruptionError as e:
-            what = str(e).removeprefix(f"{self.where}: ")
-            raise DamagedLogError(f"{self.where}: the log backup is corrupt: {what}") from None
+            raise DamagedLogError(f"{self.where}: the log backup is corrupt: {e}") from None
 
     def _looking_ahead(
         self, after_ts: int, through_ts: int, start: bytes, end: bytes, work_dir: Path | None

@@ -6,14 +6,17 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.keys import KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog, read_catalog_for
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.gate import minority_regions
 from bkctl.storage.base import Storage
-from bkctl.verdict.notice import Message
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -98,6 +101,17 @@ def recovery_point(chain: ChainReader) -> int:
     if not coverage.complete_keys:
         return chain.end_ts
     return min(chain.end_ts, coverage.through.least(coverage.complete_keys))
+
+
+def missing_writes(chain: ChainReader, keys: KeySet) -> list[Notice]:
+    """Return the notice for `keys` whose recovery point in a chain the log does not reach."""
+    if any(minority_regions(chain.chain, keys)):
+        return []  # The gate reports a missing quorum.
+    reason = (
+        f"backup {chain.backups[-1]} may be missing writes that the cluster acknowledged, and the "
+        "log has only later ones, so some values may be outdated"
+    )
+    return [Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, keys)]
 
 
 def replay_start(chain: ChainReader, log: LogBackup) -> int:

@@ -372,6 +372,7 @@ class LogSalvage:
         self._keys: dict[tuple[str, int | None, bytes], KeyRange] = {}
         self.warnings: dict[str, None] = {}
         self.has_spare_values = False
+        self._all: KeySet | None = None
 
     def add(self, keys: KeyRange, reason: str) -> None:
         """Record that `keys` may lack changes. Ranges with the same table and reason are merged."""
@@ -379,6 +380,13 @@ class LogSalvage:
         old = self._keys.get(group, keys)
         end = old.end_key and keys.end_key and max(old.end_key, keys.end_key)
         self._keys[group] = KeyRange(min(old.start_key, keys.start_key), end)
+        self._all = None
+
+    def affects(self, raw_key: bytes) -> bool:
+        """Return whether a key may lack changes."""
+        if self._all is None:
+            self._all = KeySet.of(self._keys.values())
+        return raw_key in self._all
 
     @property
     def losses(self) -> list[Loss]:

@@ -170,7 +170,7 @@ class PartReader(PartDecoder):
             yield
         except (NotFoundError, CorruptionError) as e:
             place = "" if part.is_sst else f" in the part at byte {part.info.range_offset}"
-            what = f"is corrupt{place}: {str(e).removeprefix(f'{part.path}: ')}"
+            what = f"is corrupt{place}: {e}"
             what = "is missing" if isinstance(e, NotFoundError) else what
             message = f"{self._backup_dir.where}: the log file {part.path} {what}"
             raise DamagedLogError(message, part.path, what) from None

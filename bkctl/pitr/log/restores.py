@@ -42,6 +42,8 @@ class Restore(Struct, frozen=True):
 
     `times` has no end if the restore has not finished. If its file `name` is unreadable, `problem`
     says why, and the restore may have loaded any table. `is_point` means that it replayed a log.
+    `has_no_file` means that only a migration names it. br ingests nothing before it has written
+    that file, so the run has died at its start, unless all of its files are lost.
     """
 
     name: str
@@ -49,6 +51,7 @@ class Restore(Struct, frozen=True):
     table_ids: frozenset[int] = frozenset()
     problem: str = ""
     is_point: bool = False
+    has_no_file: bool = False
 
     @property
     def command(self) -> str:
@@ -86,17 +89,20 @@ def _read_blocklist(backup_dir: BackupDir, name: str) -> Restore:
 def _read_ingestions(
     storage: Storage, backup_dir: BackupDir, named: Iterable[str]
 ) -> list[Restore]:
-    names = set(named)
+    present = set()
     for each in list_log_folders(storage, backup_dir, RESTORES_FOLDER):
         folder = f"{RESTORES_FOLDER}/{each}"
         # On a file system, a truncation deletes a restore's files but leaves its directories.
         if any(True for _ in storage.list(backup_dir.object_name(folder))):
-            names.add(f"{folder}/{DESCRIPTION_NAME}")
+            present.add(f"{folder}/{DESCRIPTION_NAME}")
     found = []
     runs: dict[bytes, dict[str, IngestedSSTs]] = defaultdict(dict)
-    for name in sorted(names):
+    for name in sorted(present.union(named)):
+        times = TimestampRange(_start(name), MAX_TS)
         if not is_log_path(name) or storage.stat(backup_dir.object_name(name)) is None:
-            found.append(Restore(name, TimestampRange(_start(name), MAX_TS), problem="is missing"))
+            has_no_file = bool(times.first) and name not in present
+            problem = "" if has_no_file else "is missing"
+            found.append(Restore(name, times, problem=problem, has_no_file=has_no_file))
             continue
         try:
             run = parsed(IngestedSSTs, read_whole(backup_dir, name), name)
@@ -106,7 +112,7 @@ def _read_ingestions(
         if run.backup_uuid:
             runs[run.backup_uuid][name] = run
         else:
-            found.append(Restore(name, TimestampRange(_start(name), MAX_TS), problem="is corrupt"))
+            found.append(Restore(name, times, problem="is corrupt"))
     return found + [_combine(each) for each in runs.values()]
 
 

@@ -13,6 +13,7 @@ from bkctl.pitr.log.metadata import LogPart
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import RandomReader
+from bkctl.user_data import private_key
 
 _CHUNK = 1 << 20
 _LEAST_KEY = 18
@@ -29,9 +30,9 @@ def sst_records(part: LogPart, file: RandomReader) -> Iterator[list[tuple[bytes,
         raise CorruptionError("its SHA-256 does not match the metadata")
     start, end = (DATA_PREFIX + key for key in part.keys or (b"", b"\xff"))
     batch, size = [], 0
-    for key, value in SstReader(file, part.path).entries(start if part.keys else None):
+    for key, value in SstReader(file, "SST format").entries(start if part.keys else None):
         if len(key) < _LEAST_KEY or not key.startswith(DATA_PREFIX):
-            raise CorruptionError(f"the key {key.hex().upper()} is not a data key of TiKV")
+            raise CorruptionError(f"the key {private_key(key)} is not a data key of TiKV")
         if key >= end:
             break
         batch.append((key[1:], value))

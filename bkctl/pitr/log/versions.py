@@ -23,6 +23,7 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, encode_ts
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK, parse_write
 from bkctl.pitr.log.part_reader import Records
+from bkctl.user_data import private_key
 
 _INVERT = bytes(range(255, -1, -1))
 _LENGTH = struct.Struct(">I")
@@ -148,7 +149,7 @@ def _spare(
 ) -> bytes | None:
     if logged is None and on_missing is not None:
         return on_missing(raw_key, start_ts)
-    key, time = raw_key.hex().upper(), f"{commit_ts} ({format_ts(commit_ts)})"
+    key, time = private_key(raw_key), f"{commit_ts} ({format_ts(commit_ts)})"
     if logged is None:
         raise CorruptionError(f"the value of key {key}, committed at {time}, is missing")
     raise UsageError(

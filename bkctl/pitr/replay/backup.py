@@ -6,6 +6,9 @@ It has the newest version of each key that the command needs. Commands read it w
 backups, like any other chain, through `StorageSpec.overlay`. Its report lists the keys that it
 covers, so keys that were not requested, or that the log does not have, are never read from the base
 backup as if they were current.
+
+Each gap goes to the verdict of the run. If that admits it, the backup has the rows that the base
+and the log have, and its report lists them as uncertain. An incomplete index is left out.
 """
 
 from __future__ import annotations
@@ -24,11 +27,11 @@ from bkctl.codec.tso import describe_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.base import missing_writes
 from bkctl.pitr.log.keys import NO_LOG_KEYS
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
-from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
-from bkctl.pitr.replay.loss_signs import OVERRULING, SignFinder, settings_ids
+from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap, describe_table
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
@@ -36,17 +39,15 @@ from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
-from bkctl.process.events import Doubt
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
-from bkctl.repository.read.gate import minority_regions
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -57,12 +58,15 @@ from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
-from bkctl.verdict.notice import Message
+from bkctl.user_data import private
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice
 
 # A log backup task observes only TiDB's keys.
 LOGGED_KEYS = META_KEYS | KeySet((KeyRange(TABLE, b"u"),))
 NAME_PREFIX = "log-"
 _UNAUDITED = "the base backup is corrupt, so the table was not checked for rows that the log lacks"
+_LACKING = "the base backup and the log may lack changes to these keys"
 
 
 class Indexes(Enum):
@@ -82,9 +86,9 @@ class ReplayRequest(Struct, frozen=True):
     - `select`: returns the keys that the command reads, given the tables at that time.
     - `check`: called regularly, and raises to stop the work.
     - `jobs`: the most worker processes.
-    - `refuse`: gets the gaps that are certain before any rows are downloaded, and may raise.
-    - `preview`: then gets the result without the log's changes to rows, and may raise. That backup
-      has the final schemas and key ranges, so it serves to check a destination, but not to read.
+    - `preview`: gets the result without the log's changes to rows, and may raise. That backup has
+      the final schemas and key ranges, so it serves to check a destination, but not to read.
+    - `omits_gaps`: leave all keys of a gap uncovered, instead of delivering a part of their rows.
     """
 
     backup: BackupChoice
@@ -94,14 +98,14 @@ class ReplayRequest(Struct, frozen=True):
     check: Callable[[], None] = lambda: None
     jobs: int = 1
     show: ShowProgress = lambda *progress: None
-    refuse: Callable[[Sequence[LogGap]], None] = lambda gaps: None
     preview: Callable[[ReplayedBackup], None] | None = None
+    omits_gaps: bool = False
 
 
 class ReplayedBackup(Struct, frozen=True):
     """The result of a log replay: the backup `name` in `storage`, as of the requested time.
 
-    - `gaps`: the requested keys that it does not cover, apart from gaps of the base backup.
+    - `gaps`: the admitted gaps in the requested keys, apart from those of the base backup.
     - `empty_indexes`: the table and index IDs of the indexes that must be rebuilt.
     - `warnings`: messages for the user, such as about other skipped backups.
     - `cross_check`: how far later backups have checked it.
@@ -141,8 +145,8 @@ def replaying(
 
     `cluster` is the log's running cluster, which helps to find gaps.
 
-    Raise UsageError if the time or the base backup does not fit the log, and DamagedBackupError if
-    a backup or the log is corrupt.
+    Raise UsageError if the time or the base backup does not fit the log, DamagedBackupError if a
+    backup or the log is corrupt, and the refusals of the verdict in `request.backup.gate`.
     """
     with PrivateFolder("bkctl-log-", request.work_dir) as temporary:
         with (
@@ -154,7 +158,7 @@ def replaying(
 
 
 def find_recorded_gaps(backup: BackupChoice, log: LogBackup) -> list[LogGap]:
-    """Return the gaps for which a restore of the log's end is refused, if they left a record.
+    """Return the gaps that a restore of the log's end would have, if they left a record.
 
     Unlike a replay, this reads only TiDB's metadata and no table's rows, so it misses an import
     that only the rows reveal. It raises the errors of `replaying`.
@@ -239,7 +243,6 @@ class _Replayer:
         log.log.prefetch(log.start_ts, log.end_ts, SCHEMA_KEYS)
         self._schemas = schemas_after(base, br_tables, log)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
-        self._settings = settings_ids(tables)
         self._finder = GapFinder(
             log, LogBaseChain(storage, base, values, lambda _: tables, br_tables), cluster
         )
@@ -252,7 +255,7 @@ class _Replayer:
             for table in tables
             if not (self._is_of_br and table.database.is_system and self._unknown(table))
         ]
-        self._warnings = list(base.warnings)
+        self._warnings, self._verdict = list(base.warnings), request.backup.gate.verdict
 
     def _unknown(self, table: TableInfo) -> KeySet:
         return keys_of_ids(table.physical_ids) - self._in_base - self._new
@@ -284,7 +287,10 @@ class _Replayer:
         )
         choice.gate.admit(choice.storage, base.chain, read | SCHEMA_KEYS, base.catalog)
         self._warnings += check_cut_tables(self._log, selected)
-        self._warnings += self._doubts(selected)
+        choice.gate.note_choice(base.warnings)
+        if outdated := (read & self._in_base) - base.coverage.through.keys:
+            self._verdict.admit(missing_writes(base, outdated))
+        self._verdict.admit(self._doubts(selected))
         if request.indexes is Indexes.IGNORE:
             selected -= _index_keys(self._tables)
         # The schemas, and the collation setting in mysql.tidb, are needed to read any table.
@@ -300,7 +306,7 @@ class _Replayer:
         needed, certain = selected | schemas, self._certain_gaps(selected)
         logged = LOGGED_KEYS - self._finder.unallocated_keys()
         keys = needed & (self._in_base | self._new) & logged
-        request.refuse([gap for gap in certain if not self._is_rebuilt(gap)])
+        self._admit(certain)
         if request.preview is not None:
             self._log.log.prefetch(self._log.start_ts, self._log.end_ts, keys & schemas)
             with PrivateFolder("bkctl-preview-", request.work_dir) as other:
@@ -308,41 +314,37 @@ class _Replayer:
                     (other / name).mkdir()
                 preview = self._finish(other / name, [], keys & schemas, selected, needed, certain)
                 request.preview(preview)
+        self._verdict.admit(self._finder.signs(selected & keys, in_rows=False))
         replayed = self._replay(parent / name, keys)
         gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
         # After damage in the later log, the finder no longer has the evidence from there.
         found = _keys_of(gaps)
         gaps += (gap for gap in certain if gap.keys - found)
-        found = _keys_of(gaps)
+        found = _keys_of(gap for gap in gaps if gap.kind is Kind.LOG_GAP)
         for gap in self._finder.differing_metadata(request.select):
             # A table that only a later backup has is outside of the scope.
             if gap.keys - found and (gap.keys & compared or gap.keys - scope):
                 gaps.append(gap)
-        self._check_signs((selected & keys) - _keys_of(gaps))
+        self._admit(gaps)
+        self._verdict.admit(self._finder.signs((selected & keys) - _keys_of(gaps), in_rows=True))
+        keys |= _keys_of(gaps) & needed & logged
         return self._finish(parent / name, replayed, keys, selected, needed, gaps)
 
-    def _check_signs(self, keys: KeySet) -> None:
-        """Refuse, or else doubt, the `keys` that no backup has checked if files seem to be lost."""
-        unchecked, checked = keys - META_KEYS - self._finder.passed(keys), self._finder.cross_check
-        # br backs up only some system tables, so the others pass with the user's tables.
-        if not unchecked or checked.backup:
-            return
-        window = replace(self._log, start_ts=max(self._log.start_ts, checked.unchecked_after))
-        if sign := SignFinder(window, lambda: self._settings).first(unchecked):
-            self._request.refuse([LogGap(unchecked, f"{sign}. {OVERRULING}")])
-            self._warnings.append(Doubt(sign))
+    def _admit(self, gaps: Iterable[LogGap]) -> None:
+        self._verdict.admit(gap.notice for gap in gaps if not self._is_rebuilt(gap))
 
-    def _doubts(self, selected: KeySet) -> Iterator[Doubt]:
-        """Yield a warning for selected tables whose definitions are unreadable or missing."""
+    def _doubts(self, selected: KeySet) -> Iterator[Notice]:
+        """Yield a notice for selected tables whose definitions are unreadable or missing."""
         unreadable = [each for each in self._tables if each.problem]
         # Their IDs are unknown, so they can have any keys that no other table has.
         others = (id for each in self._tables for id in each.physical_ids)
-        if unreadable and (selected & LOGGED_KEYS) - META_KEYS - keys_of_ids(others):
+        if unreadable and (keys := (selected & LOGGED_KEYS) - META_KEYS - keys_of_ids(others)):
             for each in unreadable:
-                yield Doubt(
-                    f"table {each.full_name} was not checked for rows that the log lacks: "
-                    f"{each.problem}"
+                reason = (
+                    f"table {private(each.full_name)} was not checked for rows that the log lacks: "
+                    f"{private(each.problem)}"
                 )
+                yield Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, keys)
         for restore in restores_during_base(self._log):
             since = max(restore.times.first - 1, self._log.log.range.start_ts)
             br_tables = self._base.tables() if self._is_of_br else []
@@ -351,7 +353,7 @@ class _Replayer:
             missing = [e for e in schemas.all_tables(keep_unreadable=True) if e.id in ids]
             keys = keys_of_ids(id for each in missing for id in each.physical_ids)
             if keys & self._request.select([*self._tables, *missing]):
-                yield missing_tables(restore)
+                yield missing_tables(restore, keys)
 
     def _finish(
         self,
@@ -362,30 +364,28 @@ class _Replayer:
         needed: KeySet,
         gaps: Sequence[LogGap],
     ) -> ReplayedBackup:
-        """Publish the changes to `keys` as a backup that covers the `needed` keys, except gaps."""
-        base, warnings = self._base, list(self._warnings)
+        """Publish the changes to `keys` as a backup of the `needed` keys, with its `gaps`."""
+        base = self._base
         rebuilt = [gap for gap in gaps if self._is_rebuilt(gap)]
         gaps = [gap for gap in gaps if not self._is_rebuilt(gap)]
-        wanted = needed - _keys_of(gaps)
+        proven = (gap for gap in gaps if gap.kind is Kind.LOG_GAP)
+        omitted = _keys_of(gap for gap in proven if gap.index or self._request.omits_gaps)
+        wanted = needed - omitted
         empty = _keys_of(rebuilt) & wanted
-        in_full = (wanted & self._new) | empty
+        # The base backup lacks these tables, so they have only the log's rows.
+        baseless = (_keys_of(gaps) & wanted & LOGGED_KEYS) - self._in_base - self._new
+        in_full = (wanted & self._new) | empty | baseless
         changed = (wanted & self._in_base) - empty
         files = self._complete(folder, replayed, ((changed | in_full) - empty) & keys)
         uncertain = changed - base.coverage.through.keys
-        if uncertain & selected:
-            message = (
-                f"backup {base.backups[-1]} may be missing writes that the cluster acknowledged, "
-                "and the log has only those after that backup"
-            )
-            has_own_code = any(minority_regions(base.chain, uncertain & selected))
-            warnings.append(message if has_own_code else Doubt(message))
         parts = (
             (in_full, 0, self._log.end_ts),
             (changed - uncertain, self._log.start_ts, self._log.end_ts),
             (uncertain, self._log.start_ts, 0),
         )
         covered = [CoveredKeys(keys, since, to) for own, since, to in parts for keys in own.ranges]
-        uncovered = [UncoveredKeys(keys, 0, gap.reason) for gap in gaps for keys in gap.keys.ranges]
+        absent = _keys_of(gaps) - in_full - changed
+        uncovered = [UncoveredKeys(keys, 0, _LACKING) for keys in absent.ranges]
         if self._is_of_br:
             others = self._scope() - in_full - changed - _keys_of(gaps)
             uncovered += (
@@ -396,13 +396,13 @@ class _Replayer:
                 UncoveredKeys(keys, 0, "not selected") for keys in (others - selected).ranges
             )
         with temp_file_errors(folder.parent):
-            self._publish(folder, files, covered, uncovered, selected)
+            self._publish(folder, files, covered, uncovered, selected, _keys_of(gaps) - absent)
         return ReplayedBackup(
             replace(self._request.backup.storage, overlay=str(folder), overlay_cipher=self._cipher),
             folder.name,
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),
-            (*warnings, *self._finder.warnings),
+            (*self._warnings, *self._finder.warnings),
             cross_check=self._finder.cross_check,
         )
 
@@ -458,8 +458,8 @@ class _Replayer:
             if unknown := self._older_than_base(table):
                 yield LogGap(
                     unknown,
-                    f"{describe_tables([scoped_table(table)])} has rows from before the base "
-                    f"backup {self._base.backups[-1]} that are not in that backup",
+                    f"{describe_table(table)} has rows from before the base backup "
+                    f"{self._base.backups[-1]} that are not in that backup",
                 )
         unlogged = (selected & self._in_base) - LOGGED_KEYS
         for keys in unlogged.ranges:
@@ -476,12 +476,14 @@ class _Replayer:
         covered: Iterable[CoveredKeys],
         uncovered: Iterable[UncoveredKeys],
         selected: KeySet,
+        lacking: KeySet,
     ) -> None:
-        """Write the metadata that links the backup to its base."""
+        """Write the metadata that links the backup to its base. The keys `lacking` are in gaps."""
         base, end_ts, salvage = self._base, self._log.end_ts, self._log.log.salvage
         uncertain = [] if salvage is None else list(salvage.uncertain(selected))
         unaudited = self._finder.unaudited & selected
         uncertain += (UncoveredKeys(keys, 0, _UNAUDITED) for keys in unaudited.ranges)
+        uncertain += (UncoveredKeys(keys, 0, _LACKING) for keys in (lacking & selected).ranges)
         report = Report(
             folder.name,
             "ok",

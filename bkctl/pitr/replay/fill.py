@@ -51,6 +51,7 @@ from bkctl.tidb.tablecodec import META_KEYS, RECORD_SIZE, TablePart, string_key
 from bkctl.tidb.values.column_fit import fits, is_narrowed, may_be_misread, shown_values
 from bkctl.tidb.values.decode_column import REALS
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
+from bkctl.user_data import private
 from bkctl.verdict.notice import Message
 
 NAME_PREFIX = "filled-"
@@ -93,7 +94,7 @@ def match_tables(
             lost = versions(holes.within(KeyRange(rows.prefix, rows.end)))
             if reason := _find_obstacle(table, owners.get(physical_id), lost):
                 refused.append(physical_id)
-                reasons.append(f"table {name}: not filled: {reason}")
+                reasons.append(f"table {private(name)}: not filled: {reason}")
     dropped = owners.keys() - {each for table in tables for each in table.physical_ids}
     return TableMatch(keys_of_ids(refused), tuple(reasons), keys_of_ids(dropped))
 
@@ -131,11 +132,15 @@ def _find_obstacle(table: TableInfo, older: TableInfo | None, rows: Iterable[Log
     # If TiDB rewrites a column in another type, it replaces it with a column that has a new ID.
     added = [each for id_, each in now.items() if id_ not in then and not each.is_virtual]
     if added and any(id_ not in now and not each.is_virtual for id_, each in then.items()):
-        return f"column {added[0].name.text!a} may have changed its type since the older backup"
+        return f"{_describe(added[0])} may have changed its type since the older backup"
     for id_, column in now.items():
         if id_ in then and column.has(NOT_NULL) and not then[id_].has(NOT_NULL):
-            return f"column {column.name.text!a} has become NOT NULL since the older backup"
+            return f"{_describe(column)} has become NOT NULL since the older backup"
     return _find_misfit(old_model, now, rows)
+
+
+def _describe(column: Column) -> str:
+    return f"column {private(ascii(column.name.text))}"
 
 
 def _find_misfit(older: Table, now: Mapping[int, Column], rows: Iterable[LogVersion]) -> str:
@@ -156,11 +161,14 @@ def _find_misfit(older: Table, now: Mapping[int, Column], rows: Iterable[LogVers
                 values = shown_values(old, found)
                 if values != shown_values(new, found) or not all(fits(v, new) for v in values):
                     return (
-                        f"column {new.name.text!a} was modified since the older backup, and "
+                        f"{_describe(new)} was modified since the older backup, and "
                         "would not keep all of its values from that backup"
                     )
         except DamagedRowError as e:
-            return f"a column was modified since the older backup, and a row cannot be checked: {e}"
+            return (
+                "a column was modified since the older backup, and a row cannot be checked: "
+                f"{private(e)}"
+            )
     return ""
 
 

@@ -10,6 +10,7 @@ was created after the base backup. The evidence for missing rows comes from thes
     row_audit         index entries, ID counters, statistics, and deletes of unknown rows
     later_backups     a comparison with the backups after the base
     witnesses         the running cluster
+    loss_signs        traces of lost files, which are only a suspicion
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from bkctl.pitr.replay.comparison_record import parts_of
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.later_backups import LaterBackups
 from bkctl.pitr.replay.loads import Load, RecordedLoads
+from bkctl.pitr.replay.loss_signs import LossSign, SignFinder, settings_ids
 from bkctl.pitr.replay.mismatches import Mismatch
 from bkctl.pitr.replay.point_restores import loader_in
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
@@ -41,13 +43,14 @@ from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, deco
 from bkctl.pitr.replay.task_scope import TaskScope
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.pitr.replay.witnesses import Witness
-from bkctl.repository.backup_dir.table_scope import describe_tables, keys_of_ids, scoped_table
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.ddl_jobs import EXCHANGE_PARTITION
+from bkctl.tidb.schema.identifiers import quoted
 from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
-from bkctl.tidb.schema.meta_reader import ALL_TABLES, Records, TableInfo
+from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, Records, TableInfo
 from bkctl.tidb.schema.table_info_header import PUBLIC, read_head
 from bkctl.tidb.tablecodec import (
     MAX_TABLE_ID,
@@ -60,6 +63,9 @@ from bkctl.tidb.tablecodec import (
     table_of,
     table_prefix,
 )
+from bkctl.user_data import private
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 
 _NEXT_ID = string_key(b"NextGlobalID")
 # Some system tables have fixed IDs from here on.
@@ -67,10 +73,13 @@ _RESERVED_ID = MAX_TABLE_ID - 1001
 _INDEX_BEING_FILLED = re.compile(rb'"backfill_state":[1-9]')
 # A load often shows only in later writes, such as the accident after the selected time.
 _LOOK_AHEAD = compose(24 * 3_600_000, 0)
+# A table without writes this close to a suspected loss says nothing about it.
+_NEAR = compose(600_000, 0)
+_SYSTEM = Needed(database=lambda each: each.is_system)
 
 
 class LogGap(Struct, frozen=True):
-    """Keys that a base backup and a log cannot restore to the selected time, with the reason.
+    """Keys that a base backup and a log cannot, or may not, restore to the selected time.
 
     If they are the entries of an index, `index` has the IDs of its table and of the index.
     `is_inferred` means that a corrupt log file could cause the same signs.
@@ -80,6 +89,12 @@ class LogGap(Struct, frozen=True):
     reason: str
     index: tuple[int, int] | None = None
     is_inferred: bool = False
+    kind: Kind = Kind.LOG_GAP
+
+    @property
+    def notice(self) -> Notice:
+        """The fact for the verdict."""
+        return Notice(self.kind, {"reason": self.reason}, self.keys)
 
 
 class LogBaseChain(Struct, frozen=True, dict=True):
@@ -120,6 +135,7 @@ class GapFinder:
         self._passes: RangePasses | None = None
         self._expected = self._pending = self._stated = self._empty = NO_KEYS
         self._finders: dict[int, GapFinder] = {}
+        self._signs: dict[int, SignFinder] = {}
         self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
 
     @property
@@ -156,7 +172,54 @@ class GapFinder:
         """How far later backups have checked the keys that were compared so far."""
         return self._later.cross_check(self._stated)
 
-    def checked_through(self, keys: KeySet) -> int:
+    def signs(
+        self, keys: KeySet, *, in_rows: bool, expect: Callable[[], None] = lambda: None
+    ) -> list[Notice]:
+        """Return the suspicion that files are lost after the last backup that has checked `keys`.
+
+        With `in_rows`, their own records are searched too, besides those of TiDB. `expect` is
+        called if there is a sign, and may announce `keys`.
+        """
+        if not (keys := keys - META_KEYS - self.passed(keys)):
+            return []
+        searched, start_ts = keys if in_rows else NO_KEYS, self._log.start_ts
+        if not (sign := self._sign(searched, start_ts)):
+            return []
+        expect()
+        # An undo reads up to the checkpoint, so a backup can check only the earlier part.
+        if (checked := self._checked_through(keys)) > start_ts:
+            sign = self._sign(searched, checked)
+        return [Notice(Kind.LOG_SIGN, {"sign": sign}, keys - self.passed(keys))] if sign else []
+
+    def _sign(self, keys: KeySet, after_ts: int) -> LossSign | None:
+        if after_ts not in self._signs:
+            self._signs[after_ts] = SignFinder(
+                replace(self._log, start_ts=after_ts),
+                lambda: settings_ids(self._base.tables(_SYSTEM)),
+                self._was_outage,
+            )
+        return self._signs[after_ts].first(keys)
+
+    def _was_outage(self, after_ts: int, through_ts: int) -> bool:
+        """Return whether later backups show in any tables that the log is complete in a time range.
+
+        No table may differ, and one that agrees must have been in use. This serves the tables that
+        no later backup has, because they were dropped.
+        """
+        if not self._later.backups:
+            return False
+        base, log = self._base, replace(self._log, end_ts=through_ts)
+        later = LaterBackups(base.storage, base.chain, log, self.warnings.append)
+        ids = (id for e in self._tables if not e.database.is_system for id in e.physical_ids)
+        rows = _keys_of(map(TablePart, ids)) & base.chain.coverage.complete_keys
+        later.check(rows, self._passes, is_unread=True)
+        near = max(log.start_ts, after_ts - _NEAR), through_ts
+        differs = any(later.mismatches.values()) or any(later.suspected(rows))
+        return not differs and any(
+            log.log.has_parts(*near, each, 1) for each in (rows & later.passed).ranges
+        )
+
+    def _checked_through(self, keys: KeySet) -> int:
         """Return the time up to which later backups have checked the expected `keys`."""
         if not keys - self.passed(keys):
             return self._log.end_ts
@@ -169,14 +232,17 @@ class GapFinder:
         passed = self._compared.passed
         return (keys & passed) | (keys & self._empty) if passed else NO_KEYS
 
-    def difference(self, physical_id: int) -> str:
-        """Return how a later backup shows that the log lacks a table's transactions, or ""."""
+    def difference(self, physical_id: int) -> Iterator[LogGap]:
+        """Yield a gap if a later backup shows that the log lacks a table's transactions."""
         found = (each for each in self._mismatches(physical_id) if not each.difference.index_id)
         for each in found:
             # The rows of a recorded load are not transactions.
             if not (each.is_of_rows and self.loads(physical_id)) or each.difference.extra_ts:
-                return each.evidence(self._log.end_ts)
-        return ""
+                names = (describe_table(e) for e in self._tables if physical_id in e.physical_ids)
+                name = next(names, f"the table with the ID {physical_id}")
+                reason = f"the log lacks changes to {name}: {each.evidence(self._log.end_ts)}"
+                yield LogGap(keys_of_ids([physical_id]), reason)
+                return
 
     def differing_metadata(
         self, select: Callable[[Sequence[TableInfo]], KeySet]
@@ -200,12 +266,12 @@ class GapFinder:
             elif table is None:
                 continue
             elif own.is_meta:
-                reason = f"the log lacks changes to {_describe(table)}: {evidence}"
+                reason = f"the log lacks changes to {describe_table(table)}: {evidence}"
                 gap = LogGap(keys_of_ids(table.physical_ids) & selected, reason)
             elif name := next((e.name for e in table.indexes if e.id == own.index_id), ""):
                 gap = LogGap(
                     _keys_of(TablePart(id, own.index_id) for id in table.physical_ids),
-                    f"the log lacks entries of index `{name}` of {_describe(table)}: {evidence}",
+                    f"the log lacks entries of {_describe_index(name, table)}: {evidence}",
                     (table.id, own.index_id),
                 )
             else:
@@ -372,7 +438,7 @@ class GapFinder:
             for index in shape.index_info or ():
                 is_stored = not ((index.is_primary and shape.is_common_handle) or index.is_columnar)
                 parts = [TablePart(each, index.id) for each in table.physical_ids]
-                keys, is_inferred = _keys_of(parts), False
+                keys, is_inferred, kind = _keys_of(parts), False, Kind.LOG_GAP
                 if index.backfill_state and index.state != PUBLIC:
                     why = "was being added at that time"
                 elif not ingested.isdisjoint(parts):
@@ -385,14 +451,16 @@ class GapFinder:
                     why = "is not observed by a log backup task with a --filter"
                     if not self._scope.is_filtered:
                         why += ", which a log without any index entry may have"
+                        kind = Kind.LOG_UNOBSERVED
                     is_inferred = True
                 else:
                     continue
                 gap = LogGap(
                     keys,
-                    f"index `{index.name.text}` of {_describe(table)} {why}, so the log does "
-                    "not have all of its entries",
+                    f"{_describe_index(index.name.text, table)} {why}, so the log does not have "
+                    "all of its entries (restore --tidb rebuilds indexes)",
                     (table.id, index.id),
+                    kind=kind,
                 )
                 yield from self._unless_salvaged(gap) if is_inferred else [gap]
 
@@ -557,23 +625,26 @@ class GapFinder:
         ids = [each for each in ids if keys_of_ids([each]) & wanted & known]
         if not ids or not (shape := _shape(table)).row_ids:
             return
+        name = describe_table(table)
         if shape.mode:
-            reason = f"{loader_in(shape.mode)} was still loading {_describe(table)} at that time"
+            reason = f"{loader_in(shape.mode)} was still loading {name} at that time"
             yield LogGap(keys_of_ids(table.physical_ids), reason)
             return
         audited: set[int] = set()
         for each in ids:
             keys = keys_of_ids([each])
             if (reason := self.unobserved(each)) and (keys & wanted) - self.passed(keys & wanted):
-                reason = f"the log may lack writes to {_describe(table)}, because {reason}"
-                yield from self._unless_salvaged(LogGap(keys, reason))
+                reason = f"the log may lack writes to {name}, because {reason}"
+                is_proven = self.loads(each) or any(e.is_of_rows for e in self._mismatches(each))
+                kind = Kind.LOG_GAP if is_proven else Kind.LOG_UNOBSERVED
+                yield from self._unless_salvaged(LogGap(keys, reason, kind=kind))
             elif loads := self.loads(each):
                 yield _ingested(table, table.physical_ids, loads[0].loader, loads[0].evidence)
                 return
             elif audits and (found := [e for e in self._mismatches(each) if e.is_of_rows]):
                 gap = _ingested(table, [each], "", evidence := found[0].evidence(self._log.end_ts))
                 if found[0].is_of_deletes:
-                    gap = replace(gap, reason=f"{_describe(table)} has outdated rows: {evidence}")
+                    gap = replace(gap, reason=f"{name} has outdated rows: {evidence}")
                 yield from self._unless_salvaged(gap)
             elif audits and each not in audited:
                 audited.update(group := self.audited_with(each))
@@ -696,13 +767,11 @@ class GapFinder:
 
 
 def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) -> LogGap:
-    reason = (
-        f"{_describe(table)} has rows that are in neither the base backup nor the log: {evidence}"
-    )
+    name = describe_table(table)
+    reason = f"{name} has rows that are in neither the base backup nor the log: {evidence}"
     if loader:
         reason = (
-            f"{loader} loaded {_describe(table)} after the base backup, and the log does not have "
-            "ingested rows"
+            f"{loader} loaded {name} after the base backup, and the log does not have ingested rows"
         )
     return LogGap(keys_of_ids({table.id, *ids}), reason)
 
@@ -711,9 +780,14 @@ def _keys_of(parts: Iterable[TablePart]) -> KeySet:
     return KeySet.of(KeyRange(part.prefix, part.end) for part in parts)
 
 
-def _describe(table: TableInfo) -> str:
-    return describe_tables([scoped_table(table)])
+def describe_table(table: TableInfo) -> str:
+    """Name a table in a message."""
+    return f"table {private(quoted(table.database.name, table.name))}"
+
+
+def _describe_index(name: str, table: TableInfo) -> str:
+    return f"index {private(quoted(name))} of {describe_table(table)}"
 
 
 def _shape(table: TableInfo) -> TableShape:
-    return decode_json(table.stored, TableShape, f"table {table.full_name}")
+    return decode_json(table.stored, TableShape, f"table {private(table.full_name)}")

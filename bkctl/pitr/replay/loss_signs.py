@@ -3,6 +3,7 @@
     schema version    TiDB raises it by one, and the log skips a number
     long value        the log has a prewritten value, but neither its commit nor its rollback
     GC lease          TiDB renews it every minute, and the log lacks several renewals
+    restore           br has announced a restore, and the log has no file of it
     no flush          the checkpoint has advanced for minutes, and the log has no file
 
 They catch long losses, and few single flushes. A sign is a suspicion, which a comparison with a
@@ -12,7 +13,7 @@ later backup overrules. Only small key ranges are read.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import chain, islice, pairwise
 
 from msgspec import Struct
@@ -22,7 +23,7 @@ from bkctl.codec.tso import compose, format_ts
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
-from bkctl.mvcc.format.keys import TS_SIZE, decode_ts
+from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.pitr.log.backup import LogBackup, encoded_range
 from bkctl.pitr.log.damage import Bounds
 from bkctl.pitr.log.metadata import LogPart
@@ -32,10 +33,6 @@ from bkctl.repository.catalog.log_backup import METADATA_FOLDER
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, META_KEYS, TablePart, string_key
 
-OVERRULING = (
-    "If no file was deleted, take a backup now; bkctl checks the log against it once the log has "
-    "reached its time"
-)
 DDL_JOB_TABLE = MAX_TABLE_ID - 2
 # TiDB creates mysql.tidb among its first tables.
 FIRST_TABLES = range(1, 20)
@@ -50,7 +47,7 @@ _LARGEST_SKIP = 100
 _LEASE, _LEADER = b"tikv_gc_leader_lease", b"tikv_gc_leader_uuid"
 # One renewal can be late, or fail while a server restarts. A flush has two or three by default.
 _LATE_RENEWAL, _LEASE_GAP = 90 * _SECOND, 150 * _SECOND
-_SILENCE = 180 * _SECOND
+_SILENCE = _FLUSH_INTERVAL = 180 * _SECOND
 _LOCK_MARGIN = 30 * _SECOND
 _MOST_PARTS, _MOST_TABLES, _MOST_SURVEYED, _MOST_FOLLOWED = 100, 30, 2000, 20
 
@@ -79,10 +76,17 @@ class SignFinder:
     """Finds the signs of losses that can affect the time range of `window`.
 
     `settings` returns the IDs that mysql.tidb may have. Damage hides the signs in its files; a read
-    that needs these files reports it.
+    that needs these files reports it. `was_outage` returns whether other evidence shows that no
+    file is lost between two times.
     """
 
-    def __init__(self, window: LogWindow, settings: Callable[[], Iterable[int]]) -> None:
+    def __init__(
+        self,
+        window: LogWindow,
+        settings: Callable[[], Iterable[int]],
+        was_outage: Callable[[int, int], bool] = lambda after_ts, through_ts: False,
+    ) -> None:
+        self._was_outage = was_outage
         self._log, self._settings = window.log.strict(), settings
         self._after, self._at, self._work_dir = window.start_ts, window.end_ts, window.work_dir
         self._ahead = min(self._log.range.end_ts, self._at + _DAY)
@@ -97,11 +101,18 @@ class SignFinder:
     @cached_property
     def _general(self) -> LossSign | None:
         searches: tuple[Callable[[], Iterator[LossSign]], ...] = (
+            self._restores_without_files,
             self._skipped_versions,
             self._lapsed_leases,
             partial(self._unfinished_values, META_KEYS | keys_of_ids([DDL_JOB_TABLE])),
         )
         return no_flush(self._log) or next(filter(None, map(_first, searches)), None)
+
+    def _restores_without_files(self) -> Iterator[LossSign]:
+        for each in self._log.restores:
+            if each.has_no_file and self._after < each.times.first <= self._at:
+                evidence = f"it lacks {each.name}, as it also does if br restore died at its start"
+                yield LossSign(each.times.first, evidence)
 
     def _skipped_versions(self) -> Iterator[LossSign]:
         def versions(after_ts: int, through_ts: int) -> Iterator[tuple[int, int]]:
@@ -140,7 +151,8 @@ class SignFinder:
         for last, ts in pairwise([max(earlier, default=since), *sorted(leases)]):
             is_lapsed = ts - last > _LEASE_GAP and last < self._at
             was_running = leases[ts].part_from > last and leases[ts].resolved > last + _LATE_RENEWAL
-            if is_lapsed and was_running and not any(last < each <= ts for each in leaders):
+            is_restart = any(last < each <= ts for each in leaders)
+            if is_lapsed and was_running and not is_restart and not self._was_outage(last, ts):
                 yield LossSign(
                     last,
                     f"it has no renewal of TiDB's GC lease until {format_ts(ts)}, although TiDB "
@@ -186,17 +198,40 @@ class SignFinder:
         if not all(self._is_small(bounds, is_write=each) for each in (False, True)):
             return
         values = {
-            (key[:-TS_SIZE], decode_ts(key[-TS_SIZE:]))
+            (key[:-TS_SIZE], decode_ts(key[-TS_SIZE:])): part.path
             for part, records in log.records(bounds, is_write=False)
             if log.index.flushed_at(part.path) + _LOCK_MARGIN < log.range.end_ts
             for key, _ in records
         }
-        values.difference_update(self._ended(bounds) if values else ())
+        for each in self._ended(bounds) if values else ():
+            values.pop(each, None)
+        may_lack_rollbacks = cache(self._may_lack_rollbacks)
         for key, ts in sorted(values, key=lambda each: each[1])[:_MOST_FOLLOWED]:
             # A transaction ends within a day, and can commit after the checkpoint.
             later = Bounds(self._at + 1, max(ts + _DAY, self._at + 1), key, key + b"\xff" * 9)
-            if (key, ts) not in self._ended(later):
+            if (key, ts) not in self._ended(later) and not may_lack_rollbacks(values[key, ts]):
                 yield LossSign(ts, "a transaction has a value, but no commit and no rollback")
+
+    def _may_lack_rollbacks(self, path: str) -> bool:
+        """Return whether a complete log may lack the rollbacks of the values in a data file.
+
+        After a pause of the task, a restart or a change of leader, TiKV scans for the commits since
+        the checkpoint, and skips rollbacks. The parts of that scan have no resolved timestamp. So a
+        value is a sign only if its store's next flush does not reach back to it, and no other store
+        has scanned until then.
+        """
+        index, store = self._log.index, _store_of(path)
+        flushed, following, scanned = index.flushed_at(path), (MAX_TS, MAX_TS), None
+        times = max(0, flushed - _FLUSH_INTERVAL), flushed + _DAY
+        for part in index.select(*times, *encoded_range(b"", b""), is_write=True, in_order=False):
+            if (ts := index.flushed_at(part.path)) <= flushed:
+                continue
+            if _store_of(part.path) == store:
+                following = min(following, (ts, min(part.info.min_ts, part.info.resolved_ts)))
+            elif not part.info.resolved_ts:
+                scanned = min(scanned or ts, ts)
+        has_scanned = scanned is not None and scanned <= following[0] + _FLUSH_INTERVAL
+        return following[1] <= flushed or has_scanned
 
     def _ended(self, bounds: Bounds) -> Iterator[tuple[bytes, int]]:
         """Yield the encoded key and the start timestamp of each write record."""
@@ -234,6 +269,10 @@ def no_flush(log: LogBackup) -> LossSign | None:
         return None  # That is damage, which a read reports or skips.
     evidence = f"{METADATA_FOLDER} is empty, although a running TiDB writes every minute"
     return LossSign(times.start_ts, evidence)
+
+
+def _store_of(path: str) -> list[str]:
+    return path.split("/")[3:4]  # v1/DATE/HOUR/STORE
 
 
 def _first(search: Callable[[], Iterator[LossSign]]) -> LossSign | None:

@@ -15,13 +15,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 
 from bkctl.codec.tso import format_ts
+from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.restores import Restore
 from bkctl.pitr.log.schemas import FinishedJob
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.process.events import Doubt
 from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 
 POINT_RESTORE, ANY_LOADER = "br restore point", "an import or a restore"
 _RESTORE_MODE = 2
@@ -42,12 +44,13 @@ def restores_during_base(log: LogWindow) -> list[Restore]:
     ]
 
 
-def missing_tables(restore: Restore) -> Doubt:
-    """Return the warning for a result that lacks tables of one of those runs."""
-    return Doubt(
+def missing_tables(restore: Restore, keys: KeySet) -> Notice:
+    """Return the notice that a result lacks the tables `keys` of one of those runs."""
+    reason = (
         f"{restore.command} was running during the base backup, so tables that it created are "
         f"missing; use a backup from after {format_ts(restore.times.last)}"
     )
+    return Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, keys)
 
 
 def marked_loads(

@@ -85,11 +85,7 @@ def read_log_range(
     such range, and StorageError if the storage fails.
     """
     start_ts = max(task_start_ts, truncated_to, read_truncation(backup_dir))
-    checkpoints = [
-        _read_checkpoint(backup_dir, name)
-        for name in list_log_files(storage, backup_dir, CHECKPOINT_FOLDER)
-        if name.endswith(".ts")
-    ]
+    checkpoints = _read_checkpoints(storage, backup_dir)
     # A task has written nothing before its first flush.
     if not checkpoints and list_log_folders(storage, backup_dir, LOG_DATA_FOLDER):
         raise CorruptionError(
@@ -125,14 +121,18 @@ def _read_small(backup_dir: BackupDir, name: str) -> bytes:
         return reader.read_at(0, _MAX_TEXT)
 
 
-def _read_checkpoint(backup_dir: BackupDir, name: str) -> int:
-    data = _read_small(backup_dir, name)
-    if len(data) != _CHECKPOINT_SIZE:
+def _read_checkpoints(storage: Storage, backup_dir: BackupDir) -> list[int]:
+    """Return the intact checkpoints. Each store saves that of the entire task, so one suffices."""
+    names = list_log_files(storage, backup_dir, CHECKPOINT_FOLDER)
+    files = {name: _read_small(backup_dir, name) for name in names if name.endswith(".ts")}
+    intact = [data for data in files.values() if len(data) == _CHECKPOINT_SIZE]
+    if files and not intact:
+        name, data = min(files.items())
         raise CorruptionError(
             f"{backup_dir.where}: the checkpoint file {name} has {len(data)} bytes instead of 8; "
             "the log backup is corrupt"
         )
-    return int.from_bytes(data, "little")
+    return [int.from_bytes(data, "little") for data in intact]
 
 
 def read_truncation(backup_dir: BackupDir) -> int:

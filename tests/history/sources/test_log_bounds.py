@@ -50,4 +50,4 @@ def test_a_listing_finds_the_old_value_in_a_quiet_table(tmp_path):
 def test_a_listing_of_a_busy_table_states_its_assumption(tmp_path, busy):
     write_log(tmp_path, row_key(FULL, 1), b"v")
     (note,) = read(tmp_path, is_listing=True, expects=True)[1]
-    assert "key ranges in the log's metadata were not checked" in note
+    assert "key ranges in the log's metadata were not checked" in str(note)

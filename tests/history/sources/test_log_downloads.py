@@ -107,7 +107,7 @@ def test_a_row_of_a_busy_table_states_the_assumption(tmp_path, monkeypatch):
     monkeypatch.setattr("bkctl.history.sources.log._MOST_AUDITED_PARTS", 1)
     write_log(tmp_path, row_key(FULL, 1), b"v")
     (note,) = read_row(tmp_path, row_key(FULL, 2))[2]
-    assert "key ranges in the log's metadata were not checked" in note
+    assert "key ranges in the log's metadata were not checked" in str(note)
 
 
 def test_another_region_still_shows_that_a_new_row_may_be_ingested(tmp_path):

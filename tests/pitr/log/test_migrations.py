@@ -225,7 +225,7 @@ def test_a_restore_concerns_only_its_tables_and_times(tmp_path):
     assert [get(7, 110, 129).code, get(5, 110, 150).code] == [0, 0]
     for at in (135, 150):
         refused = get(7, 110, at)
-        assert (refused.code, "br restore loaded" in refused.stderr) == (3, True)
+        assert (refused.code, "br restore loaded" in refused.stderr) == (8, True)
     br_backup(tmp_path / "repo/after", tables, 145)
     assert get(7, 145, 150).code == 0
 

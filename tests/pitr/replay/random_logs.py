@@ -24,6 +24,7 @@ from tests.support.pitr.scenes import (
     NAMES,
     PLAIN,
     Scene,
+    allowing_gaps,
     definition,
     entry,
 )
@@ -95,7 +96,9 @@ def replay(folder, seed):
     """Return the time, the covered keys, the versions, the gaps and the losses, or an error."""
     rng, salvage = random.Random(seed), LogSalvage()
     at, rule = rng.choice((END_TS, rng.randrange(20, END_TS))), rng.choice(("*", "*", "*l*"))
-    choice = BackupChoice(StorageSpec("local", str(folder / "repo")), "base", at)
+    choice = BackupChoice(
+        StorageSpec("local", str(folder / "repo")), "base", at, gate=allowing_gaps()
+    )
     select = select_keys(TableFilter.parse([f"shop.{rule}"]))
     request, log = ReplayRequest(choice, select, rng.choice([*Indexes])), _open(folder)
     try:

@@ -56,7 +56,7 @@ def test_only_a_part_of_a_busy_table_needs_the_assumption(tmp_path, monkeypatch)
     rows, (warning,) = replay(tmp_path, SOME_ROWS)
     assert rows == [7]
     assert is_routine(warning)
-    assert "metadata were not checked" in warning
+    assert "metadata were not checked" in str(warning)
     assert replay(tmp_path, (table_prefix(PLAIN), table_prefix(PLAIN + 1)))[1] == ()
 
 

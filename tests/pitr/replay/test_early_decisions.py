@@ -24,14 +24,9 @@ from tests.support.pitr.scenes import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Sce
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
-def refuse(gaps):
-    if gaps:
-        raise UsageError(gaps[0].reason)
-
-
 def replay(scene, indexes=Indexes.READ, salvage=None):
     backup = BackupChoice(StorageSpec("local", str(scene.folder / "repo")), "base", END_TS)
-    request = ReplayRequest(backup, select_keys(None), indexes, refuse=refuse)
+    request = ReplayRequest(backup, select_keys(None), indexes)
     log = scene._open().salvaging(salvage) if salvage else scene._open()
     with replaying(request, log) as result:
         return result
@@ -142,8 +137,7 @@ def test_damage_after_the_selected_time_hides_no_known_gap(tmp_path, is_corrupt)
         file.write_bytes(bytes(file.stat().st_size))
     command = "export", *source, "--filter", "shop.bare", "--filter", "shop.empty"
     outcome = bkctl(*command, "--to", tmp_path / "out")
-    assert (outcome.code, "may lack writes" in outcome.stderr) == (2, True), outcome.stderr
-    outcome = bkctl(*command, "--to", tmp_path / "out", "--allow-gaps")
+    assert outcome.code == 8, outcome.stderr
     assert "may lack writes to table `shop`.`bare`" in outcome.stderr
 
 

@@ -10,6 +10,7 @@ from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.fill import match_tables
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.values.decode_column import LONG, LONGLONG
+from bkctl.user_data import unmarked
 from tests.tidb import made
 from tests.tidb.sql_values import signed
 
@@ -52,7 +53,7 @@ def test_modified_table_is_filled_only_if_its_lost_rows_fit(old, new, good, bad)
     assert not match(old, new, [good, bad], KeySet.of([KeyRange(key(0), key(1))])).refused
     found = match(old, new, [good, bad])
     assert key(0) in found.refused
-    assert "table d.t: not filled: column 'v' was modified" in found.reasons[0]
+    assert "table d.t: not filled: column 'v' was modified" in unmarked(found.reasons[0])
 
 
 def test_rows_of_a_widened_table_are_not_read():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -14,10 +16,11 @@ from bkctl.pitr.replay.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import string_key
+from tests.support.br.log_migrations import restore
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
-from tests.support.pitr.scenes import FULL, PLAIN, Scene
+from tests.support.pitr.scenes import BARE, EMPTY, FULL, PLAIN, Scene
 
 pytestmark = pytest.mark.usefixtures("one_process")
 SECOND, SETTINGS, END = compose(1000), 18, 9000
@@ -41,17 +44,25 @@ def put(log: LogWriter, key: bytes, value: bytes, second: int) -> None:
     log.put(key, value, second * SECOND - 1, second * SECOND)
 
 
-def renew(log: LogWriter, second: int, resolved: int, *, is_new_leader: bool = False) -> None:
-    """Flush a renewal of the GC lease, with the resolved timestamp of the flush before it."""
+def flush(log: LogWriter, resolved: int, store: int = 1) -> None:
+    """Flush as `store`, with the resolved timestamp of the flush before it."""
     before = set(log.folder.rglob("*.meta"))
-    put(log, row_key(SETTINGS, 3), b"tikv_gc_leader_lease", second)
-    if is_new_leader:
-        put(log, row_key(SETTINGS, 1), b"tikv_gc_leader_uuid", second)
     log.flush()
     (path,) = set(log.folder.rglob("*.meta")) - before
     metadata = Metadata.FromString(path.read_bytes())
-    metadata.file_groups[0].parts[0].resolved_ts = resolved * SECOND
+    (group,) = metadata.file_groups
+    written, group.path = log.folder / group.path, group.path.replace("/00/1/", f"/00/{store}/")
+    os.renames(written, log.folder / group.path)
+    for part in group.parts:
+        part.resolved_ts = resolved * SECOND
     path.write_bytes(metadata.SerializeToString())
+
+
+def renew(log: LogWriter, second: int, resolved: int, *, is_new_leader: bool = False) -> None:
+    put(log, row_key(SETTINGS, 3), b"tikv_gc_leader_lease", second)
+    if is_new_leader:
+        put(log, row_key(SETTINGS, 1), b"tikv_gc_leader_uuid", second)
+    flush(log, resolved)
 
 
 @pytest.mark.parametrize(("version", "is_loss"), [(8, False), (9, True), (10_008, False)])
@@ -98,6 +109,48 @@ def test_a_value_needs_an_end_once_the_checkpoint_has_passed_its_flush(log, tabl
     assert not sign(log)
 
 
+@pytest.mark.parametrize(
+    ("store", "resolved", "is_loss"),
+    [(1, 0, False), (2, 0, False), (1, 100, False), (1, 245, True), (2, 100, True)],
+    ids=["scan", "scan of another store", "next flush", "flush is lost", "other store"],
+)
+def test_a_pause_of_the_task_skips_a_rollback(log, store, resolved, is_loss):
+    # TiKV's scan after the pause logs the commits without a resolved timestamp, and no rollback.
+    log.record("default", row_key(100, 1), 100 * SECOND, bytes(300))
+    flush(log, 95)
+    put(log, row_key(100, 2), b"row", 250)
+    flush(log, resolved, store)
+    assert bool(sign(log)) == is_loss
+
+
+def test_a_later_pause_does_not_explain_a_value(log):
+    log.record("default", row_key(100, 1), 100 * SECOND, bytes(300))
+    flush(log, 95)
+    for second, resolved, store in (250, 245, 1), (900, 0, 1), (910, 0, 2):
+        put(log, row_key(100, 2), b"row", second)
+        flush(log, resolved, store)
+    assert "no commit" in sign(log)
+
+
+def test_the_scan_after_a_pause_has_the_renewals_and_schema_versions(log):
+    put(log, VERSION, b"7", 60)
+    renew(log, 70, 60)
+    for number, second in enumerate(range(70, 3700, 60)):
+        put(log, row_key(SETTINGS, 3), b"tikv_gc_leader_lease", second)
+        put(log, VERSION, b"%d" % (8 + number), second)
+    flush(log, 0)
+    renew(log, 3730, 3725)
+    assert not sign(log)
+
+
+def test_a_restore_without_any_file_concerns_only_its_start(log):
+    restore(log.folder, 200 * SECOND, 0, [9000])
+    put(log, VERSION, b"7", 60)
+    shutil.rmtree(log.folder / "v1/ext_backups")
+    assert "br restore died" in sign(log)
+    assert [sign(log, at=199), sign(log, after=200)] == ["", ""]
+
+
 def test_a_long_transaction_is_no_loss(log):
     log.put(row_key(100, 1), bytes(300), 100 * SECOND, 5000 * SECOND)
     assert [sign(log, at=200), sign(log, at=200, end=4000)] == ["", ""]
@@ -121,7 +174,7 @@ def test_a_log_without_any_flush(log):
     assert (bkctl(*command).code, bkctl(*command, "--allow-gaps").code) == (5, 8)
 
 
-def test_commands_refuse_until_a_backup_overrules_the_sign(tmp_path):
+def test_commands_exit_with_8_until_a_backup_overrules_the_sign(tmp_path):
     scene = Scene(tmp_path)
     scene.log.put(VERSION, b"7", 19, 20)
     scene.log.put(VERSION, b"9", 29, 30)
@@ -129,7 +182,7 @@ def test_commands_refuse_until_a_backup_overrules_the_sign(tmp_path):
     restore = "restore", *source, "--filter", "shop.plain", "--at", 50, "--to"
     for command in (*restore, tmp_path / "a"), ("changes", *source, "--start-ts", 10):
         outcome = bkctl(*command)
-        assert (outcome.code, "from 7 to 9" in outcome.stderr) == (2, True), outcome.stderr
+        assert (outcome.code, "from 7 to 9" in outcome.stderr) == (8, True), outcome.stderr
     assert bkctl(*restore, tmp_path / "b", "--allow-gaps").code == 8
     assert bkctl("get", row_key(PLAIN, 2).hex(), *source).code == 8
     assert bkctl("verify", *source, "--level", "deep", "--jobs", 1).code == 5
@@ -140,7 +193,7 @@ def test_commands_refuse_until_a_backup_overrules_the_sign(tmp_path):
     assert [bkctl(*changes).code, bkctl(*restore, tmp_path / "c").code] == [0, 0]
 
 
-@pytest.mark.parametrize(("backup_ts", "code"), [(15, 2), (60, 0)])
+@pytest.mark.parametrize(("backup_ts", "code"), [(15, 8), (60, 0)])
 def test_a_backup_after_the_sign_overrules_it_for_a_history_up_to_the_checkpoint(
     tmp_path, backup_ts, code
 ):
@@ -151,3 +204,20 @@ def test_a_backup_after_the_sign_overrules_it_for_a_history_up_to_the_checkpoint
     source = "--storage", tmp_path / "repo", "--log", scene.log.finish(100)
     outcome = bkctl("changes", *source, "--start-ts", 10, "--filter", "shop.plain")
     assert outcome.code == code, outcome.stderr
+
+
+@pytest.mark.parametrize(
+    ("later", "code"),
+    [(None, 8), ({1: 2, 2: 2, 50: 12}, 0), ({1: 2, 50: 12}, 8)],
+    ids=["no backup", "the other table agrees", "the other table differs"],
+)
+def test_the_other_tables_clear_an_outage_for_a_dropped_table(tmp_path, later, code):
+    scene = Scene(tmp_path)
+    for second in (10, 70, 310, 370):
+        renew(scene.log, second, second - 5)
+    if later:
+        scene.backup("later", 500 * SECOND, {FULL: later}, tables=(FULL, EMPTY, BARE))
+    scene.log.meta(b"DB:2", b"Table:%d" % PLAIN, None, 450 * SECOND)
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(600 * SECOND)
+    outcome = bkctl("get", row_key(PLAIN, 2).hex(), *source, "--at", 400 * SECOND)
+    assert (outcome.code, "GC lease" in outcome.stderr) == (code, code == 8), outcome.stderr

@@ -13,9 +13,13 @@ from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import BackupChoice, open_chain
+from bkctl.repository.read.gate import ReadGate
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import TablePart, hash_range
+from bkctl.user_data import unmarked
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Flag
 from tests.support.br.archives import BrArchive, schema
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import CREATE_TABLE, ddl_job, row_key, table_info
@@ -25,6 +29,10 @@ from tests.support.handmade_backups import put
 FULL, PLAIN, EMPTY, BARE, NEW = 5, 6, 7, 8, 20
 NAMES = {FULL: "full", PLAIN: "plain", EMPTY: "empty", BARE: "bare", NEW: "new"}
 BASE_TS, END_TS = 10, 100
+
+
+def allowing_gaps() -> ReadGate:
+    return ReadGate(Verdict([Flag.ALLOW_GAPS]))
 
 
 def definition(table_id: int) -> dict:
@@ -47,10 +55,16 @@ class Scene:
         if not is_filtered:
             self.insert(FULL, 50, 12)
 
-    def backup(self, name: str, end_ts: int, rows: dict[int, dict[int, int]]) -> None:
+    def backup(
+        self,
+        name: str,
+        end_ts: int,
+        rows: dict[int, dict[int, int]],
+        tables: tuple[int, ...] = (FULL, PLAIN, EMPTY, BARE),
+    ) -> None:
         """Write a backup of {table ID: {handle: commit timestamp}}."""
         archive = BrArchive(self.folder / "repo" / name, end_version=end_ts)
-        for table_id in (FULL, PLAIN, EMPTY, BARE):
+        for table_id in tables:
             info, part = json.dumps(definition(table_id)).encode(), TablePart(table_id)
             archive.meta.schemas.append(backup_pb2.Schema(db=schema("shop").db, table=info))
             own = rows.get(table_id, {}).items()
@@ -85,14 +99,15 @@ class Scene:
     def gaps(self, at: int = END_TS, salvage: LogSalvage | None = None) -> str:
         """Return the reasons for which a replay lacks keys."""
         spec = StorageSpec("local", str(self.folder / "repo"))
-        request = ReplayRequest(BackupChoice(spec, "base", at), select_keys(None))
+        gate = allowing_gaps()
+        request = ReplayRequest(BackupChoice(spec, "base", at, gate=gate), select_keys(None))
         log = self._open().salvaging(salvage) if salvage else self._open()
         with replaying(request, log, self.cluster) as replay:
-            self.warnings = replay.warnings
+            self.warnings, self.notices = replay.warnings, gate.verdict.notices
             with open_storage(replay.storage) as storage:
                 uncertain = open_chain(storage, replay.name, None).uncertain(ALL_KEYS)
             self.uncertain = KeySet.of(each.keys for each in uncertain)
-            return "\n".join(gap.reason for gap in replay.gaps)
+            return unmarked("\n".join(gap.reason for gap in replay.gaps))
 
     def doubted(self, table_id: int, start_ts: int = BASE_TS) -> list[int]:
         """Return the handles of the changed rows whose old values are doubtful."""
