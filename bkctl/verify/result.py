@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from bkctl.errors import BkctlError
+from bkctl.errors import BkctlError, UnknownFormatError
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
+from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.repository.catalog.log_backup import LogRange
@@ -55,6 +56,7 @@ class Verification(Struct, frozen=True):
     - `read_on`: where the files were read, if hosts were available for that.
     - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
     - `is_removed`: the backup was deleted before its verification ended.
+    - `is_unreadable`: the backup was not verified, because it needs its key or a newer bkctl.
     - `denial`: the error about the first of the backup's files that the storage refuses, or "".
     - `adoption_id`: with --adopt, the ID under which the backup is adopted if it is valid.
     - `unusable_bases`: the base backups that `damages` names.
@@ -83,6 +85,7 @@ class Verification(Struct, frozen=True):
     read_on: ReadPlace | None = None
     corrupt: tuple[OpenFinding, ...] = ()
     is_removed: bool = False
+    is_unreadable: bool = False
     denial: str = ""
     adoption_id: str = ""
     unusable_bases: frozenset[str] = frozenset()
@@ -157,7 +160,8 @@ def unusable_base(name: str, why: str) -> Finding:
 
 def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
     """Return the result for a backup whose verification failed with `error`."""
-    return Verification(name, level, 0, 0, (), (str(error),), 0.0)
+    is_unreadable = isinstance(error, UnknownFormatError | EncryptedMetaError)
+    return Verification(name, level, 0, 0, (), (str(error),), 0.0, is_unreadable=is_unreadable)
 
 
 def removed_verification(name: str, level: Level) -> Verification:

@@ -44,7 +44,8 @@ Example:
 
 \b
 Exit codes: 0 all backups are in DST; 1 failure; 2 no such backup, DST has a
-different backup with that name, or invalid option, nothing was copied; 5 a
+different backup with that name, or invalid option, nothing was copied; also 2
+if a backup needs its key or a newer bkctl, but all others were copied; 5 a
 backup is corrupt, has no base backup or was deleted during the copy, but all
 others were copied; 6 another run holds the lock on DST; 8 findings cannot be
 read, or latest has skipped a backup that may be newer;
@@ -115,7 +116,7 @@ def copy(
     else:
         print_copies(Page.of_stdout(), request, result)
     if not result.is_whole:
-        raise typer.Exit(5)
+        raise typer.Exit(2 if all(e.is_there or e.is_unreadable for e in result.backups) else 5)
 
 
 def _record_outcome(document: object, result: CopyResult) -> None:
@@ -140,7 +141,7 @@ def _record_outcome(document: object, result: CopyResult) -> None:
         files=sum(backup.files for backup in copied),
         size=sum(backup.size for backup in copied),
         errors=(
-            Failure("corruption", f"{backup.name}: {what}")
+            Failure("other" if backup.is_unreadable else "corruption", f"{backup.name}: {what}")
             for backup in result.backups
             for what in (*backup.findings, *filter(None, [backup.why]))
         ),

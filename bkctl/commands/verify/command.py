@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -23,7 +23,7 @@ from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.commands.runtime.verdict import current_gate
 from bkctl.commands.verify.options import VerifyOptions
 from bkctl.commands.verify.stores import ComparedStores, compared_stores
-from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.errors import BkctlError, CancelledError, UnknownFormatError, UsageError
 from bkctl.process.events import Doubt
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import LATEST
@@ -112,9 +112,10 @@ Example:
 
 \b
 Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
-failed; 2 no such backup, or invalid option; 5 a backup is corrupt, is
-inconsistent or differs from the store, or a log differs from a later
-backup; 8 a backup is valid, but not adopted; 129/130/143 interrupted.
+failed; 2 no such backup, a backup needs its key or a newer bkctl, or invalid
+option; 5 a backup is corrupt, is inconsistent or differs from the store, or a
+log differs from a later backup; 8 a backup is valid, but not adopted;
+129/130/143 interrupted.
 """
 _DAMAGE_HINT = (
     "take a new full backup, and check the storage; to save what can still be read, use bkctl "
@@ -484,7 +485,8 @@ def _needing_key(
     """
     chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
     if options.every:
-        newest = verifier.newest(options.backups.store_id)
+        with suppress(UnknownFormatError):  # The result of that backup says so.
+            newest = verifier.newest(options.backups.store_id)
     elif options.adopt:
         return {each.name for name in names for each in chains.ancestry(known.get(name))} | {*names}
     chain = [each.name for name in newest[:1] for each in chains.ancestry(known.get(name))]
@@ -553,7 +555,9 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
 
 def _exit_code(found: list[Verification], *, every: bool) -> int:
     """Return the exit code. With --all (`every`), a backup that no longer exists is not missed."""
-    states = {verification.status for verification in found}
+    states = {each.status for each in found if not each.is_unreadable}
     if states & {"damaged", "inconsistent", "differs"}:
         return 5
-    return 1 if "failed" in states or ("removed" in states and not every) else 0
+    if "failed" in states or ("removed" in states and not every):
+        return 1
+    return 2 if any(each.is_unreadable for each in found) else 0

@@ -54,6 +54,7 @@ class Copied(Struct, frozen=True):
     - `kept`: the number of files that an earlier, interrupted copy had transferred.
     - `findings`: corruption found in the backup.
     - `why`: any other reason why the backup was not copied.
+    - `is_unreadable`: whether that reason is its key or its format, and no fault of the backup.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Copied(Struct, frozen=True):
     kept: int = 0
     findings: tuple[Finding, ...] = ()
     why: str = ""
+    is_unreadable: bool = False
 
     @property
     def is_there(self) -> bool:
@@ -237,4 +239,7 @@ def _make_result(
 
 
 def _left_out(plan: CopyPlan) -> list[Copied]:
-    return [Copied(name, CopyState.LEFT_OUT, why=why) for name, why in plan.left_out]
+    return [
+        Copied(name, CopyState.LEFT_OUT, why=why, is_unreadable=name in plan.unreadable)
+        for name, why in plan.left_out
+    ]

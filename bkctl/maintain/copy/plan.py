@@ -67,6 +67,7 @@ class CopyPlan(Struct, frozen=True):
     - `witnesses`: by backup name, the later backup that has found that it may have wrong data.
     - `adopted`: the selected backups that the key shows to be adopted.
     - `has_records`: whether the records of checks are readable in both repositories.
+    - `unreadable`: the names of the backups that need another key or a newer bkctl.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -78,6 +79,7 @@ class CopyPlan(Struct, frozen=True):
     witnesses: Mapping[str, BackupSummary] = MappingProxyType({})
     adopted: tuple[BackupSummary, ...] = ()
     has_records: bool = True
+    unreadable: frozenset[str] = frozenset()
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
@@ -156,6 +158,7 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         {each.name: later for each in chosen if (later := catalog.chains.corrected_by(each))},
         tuple(each for each in chosen if each.facts.adoption_id in adopted),
         not (catalog.checks_error or copies.checks_error),
+        frozenset(e.name for e in catalog.backups if catalog.chains.needs_key_or_release(e)),
     )
 
 

@@ -19,7 +19,14 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import Advice, DamagedBackupError, ReadError, StorageError, UsageError
+from bkctl.errors import (
+    BACKUP_ARGUMENT,
+    Advice,
+    DamagedBackupError,
+    ReadError,
+    StorageError,
+    UsageError,
+)
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.latest import (
@@ -193,6 +200,11 @@ class Chains:
         found = self._unreadable.get(backup.name)
         return "" if found is None else f"{found.name} cannot be read: {found.remark}"
 
+    def needs_key_or_release(self, backup: BackupSummary) -> bool:
+        """Return whether the metadata of a backup's chain needs another key or a newer bkctl."""
+        found = self._unreadable.get(backup.name, backup)
+        return found.has_unknown_format or found.state is BackupState.ENCRYPTED
+
     def key_of(self, backup: BackupSummary) -> str:
         """Return the fingerprint of the key that a restore of `backup` needs, or "" for none."""
         found = self._encrypted.get(backup.name)
@@ -365,7 +377,7 @@ class Chains:
             is_in_time = ts is None or (backup.facts.end_ts or 0) <= ts
             if is_in_time and not _is_superseded(backup, chosen):
                 purpose = f"It may be the newest. To use the backup {chosen.name} instead"
-                check_format(backup, Advice(purpose, {"name": chosen.name}))
+                check_format(backup, Advice(purpose, {BACKUP_ARGUMENT: chosen.name}))
                 raise ReadError(
                     f"backup {backup.name} may be the newest, but cannot be read: {backup.remark}. "
                     f"To use the backup {chosen.name} instead, specify its name"
@@ -489,8 +501,9 @@ class Chains:
                 "with --store-id, or " if len({store for _, store in known}) > 1 else ""
             )
             raise AmbiguousChoiceError(
-                f"{self._where}: cannot choose the latest backup: the repository has backups of "
-                f"several stores ({store_list}); choose one {store_id_option}by its name"
+                self._where,
+                "cannot choose the latest backup: the repository has backups of "
+                f"several stores ({store_list}); choose one {store_id_option}by its name",
             )
         newest = max(backups, key=self._order)
         check_unambiguous(self._where, newest, backups)

@@ -181,7 +181,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             latest = series_key(catalog.chains.select(store_id=request.store_id))
             series.sort(key=lambda own: series_key(own[-1]) != latest)
         except AmbiguousChoiceError as e:
-            ambiguity = str(e).removeprefix(f"{catalog.url}: ")
+            ambiguity = e.reason
     found: list[ChainHealth] = []
     rotated = rotated_series(catalog.backups)
     for backups in series:

@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 class AmbiguousChoiceError(UsageError):
     """Raised if `latest` or `--at` can mean several backups of different data."""
 
+    def __init__(self, where: str, reason: str) -> None:
+        super().__init__(f"{where}: {reason}")
+        self.reason = reason
+
 
 def series_key(backup: BackupSummary) -> tuple[object, ...]:
     """Return a grouping key that is equal for backups of the same data, as from one cron job."""
@@ -149,9 +153,10 @@ def check_unambiguous(where: str, newest: BackupSummary, others: Sequence[Backup
             continue
         if tables.database_keys.isdisjoint(theirs.database_keys):
             raise AmbiguousChoiceError(
-                f"{where}: cannot choose the latest backup, because the backups are of different "
+                where,
+                "cannot choose the latest backup, because the backups are of different "
                 f"databases: {newest.name} has {tables.describe()}, and {other.name} has "
-                f"{theirs.describe()}. Specify the backup by name; bkctl list shows them"
+                f"{theirs.describe()}. Specify the backup by name; bkctl list shows them",
             )
 
 

@@ -392,7 +392,8 @@ def read_catalog(
     backups = read_many(
         summaries.summarize_or_report if to_show else summaries.summarize_or_raise, folders
     )
-    if to_show and backups and all(summaries.failures.get(backup.name) for backup in backups):
+    failed = (e.name in summaries.failures and not e.has_unknown_format for e in backups)
+    if to_show and backups and all(failed):
         raise summaries.failures[backups[0].name]
     backups = _with_known_scopes(backups)
     skipped = summaries.failures.keys()
