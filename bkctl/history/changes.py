@@ -17,6 +17,7 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.process.phases import phase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.schema import table_selection
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.column_fit import may_be_misread, shown_values
@@ -71,15 +72,9 @@ def select_tables(
             "cannot list row changes: the source has no TiDB schemas; specify a source with all "
             "data of a TiDB cluster"
         )
-    selected = [table for table in tables if table.matches(wanted)]
-    if wanted is not None and not selected:
-        raise UsageError(
-            "--filter: no table had a matching name in this time range; specify tables as "
-            "db.table, or a wider time range"
-        )
-    infos = [each.info for table in selected for each in table.definitions]
-    if wanted is not None:
-        wanted.check_used((info.database.name, info.name) for info in infos)
+    infos = (each.info for table in tables for each in table.definitions)
+    found = set(map(id, table_selection.select_tables(infos, wanted, when=" in this time range")))
+    selected = [table for table in tables if any(id(e.info) in found for e in table.definitions)]
     readable = []
     for table in selected:
         broken = [each.info for each in table.definitions if each.info.problem]

@@ -11,7 +11,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import NoSuchTableError
 from bkctl.export.model import raw_kv as pairs
 from bkctl.export.model import rows_by_id
 from bkctl.export.model.file_names import stem
@@ -25,6 +24,7 @@ from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.ddl import foreign_key_clause, quoted
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, UNSIGNED, ForeignKey, Name, Table
+from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, META, META_END, TablePart, table_prefix
 from bkctl.tidb.values.supported_features import (
@@ -195,18 +195,7 @@ def chosen_tables(
     table that bkctl cannot export is yielded too, with the reason in its `refusal` field. Raise
     UsageError if the filter selects no table.
     """
-    selected = [
-        info
-        for info in schemas.tables
-        if (not info.database.is_system if wanted is None else info.matches(wanted))
-    ]
-    if wanted is not None and not selected:
-        raise NoSuchTableError(
-            f"--filter {private(' '.join(wanted.texts))}: no table fits this filter. Specify "
-            "tables as db.table; * is a wildcard"
-        )
-    if wanted is not None:
-        wanted.check_used((info.database.name, info.name) for info in selected)
+    selected = select_tables(schemas.tables, wanted, (each.name for each in schemas.databases))
     supported: list[tuple[TableInfo, Table]] = []
     for info in selected:
         try:

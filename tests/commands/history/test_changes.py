@@ -79,7 +79,7 @@ def test_csv_on_stdout(shop):
         (("--start-ts", 9, "--end-ts", 5), "is later than --end-ts"),
         (("--start-ts", 1, "--format", "xml"), "is not one of"),
         (("--start-ts", 1, "--format", "parquet"), "requires --to"),
-        (("--start-ts", 1, "--filter", "no.table"), "no table had a matching name"),
+        (("--start-ts", 1, "--filter", "no.table"), "no table fits this filter in this time range"),
         (("--start-ts", 1, "t1"), "is not a row"),
         (("--txn", 5), "no such transaction"),
     ],
