@@ -17,6 +17,7 @@ from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import CancelledError, UsageError
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
@@ -48,7 +49,8 @@ def open_chain_contents(
     names, at, tls = options.names, options.at, options.tls.make() if options.pd else None
     if names and len(names) > 1:
         raise UsageError(
-            f"unexpected argument {names[1]!a}: export reads one backup at a time; specify one NAME"
+            f"unexpected argument {private(ascii(names[1]))}: export reads one backup at a time; "
+            "specify one NAME"
         )
     name = names[0] if names else None
     if name is not None and at is not None and log_backup.log_url is None:

@@ -50,7 +50,7 @@ from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.tablecodec import META, RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import TableRows, data_columns
-from bkctl.user_data import private, unmarked
+from bkctl.user_data import private, private_key, unmarked
 
 if TYPE_CHECKING:
     from bkctl.export.model.settings import ExportSettings
@@ -148,7 +148,7 @@ class RowFiles:
         if row == len(entries) or not entries.keys[row].startswith(prefix):
             raise error
         is_row = table is not self._tables.pairs
-        name = _row_name(table, error.raw_key) if is_row else f"key {error.raw_key.hex().upper()}"
+        name = _row_name(table, error.raw_key) if is_row else f"key {private_key(error.raw_key)}"
         self._damaged.append(f"{name}: {error}")
         return row
 

@@ -32,6 +32,7 @@ from bkctl.mvcc.format.version_batch import (
 from bkctl.mvcc.format.write import LOCK, PUT, ROLLBACK
 from bkctl.mvcc.scan.visible_versions import Picker
 from bkctl.pitr.log.sorting import Sorter, sort_batches
+from bkctl.user_data import private_key
 
 Batch = tuple[ByteStrings, ByteStrings]
 """Data keys with timestamps in ascending order, and their values. A batch is never empty."""
@@ -294,5 +295,5 @@ def _parse(keys: ByteStrings, stored: ByteStrings) -> WriteRecords:
         return WriteRecords.read(stored)
     except DamagedRecordError as e:
         key = keys[e.row]
-        message = f"{e} at key {key.hex().upper()} in the write column family"
+        message = f"{e} at key {private_key(key)} in the write column family"
         raise attach_raw_key(CorruptionError(message), key) from None

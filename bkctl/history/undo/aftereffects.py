@@ -13,6 +13,7 @@ from bkctl.tidb.rewrite.expressions import Expressions, Literals
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.table_info import TimeToLive
 from bkctl.tidb.values.decode_column import TIMESTAMP
+from bkctl.user_data import private
 
 _SECONDS = {"WEEK": 604800, "DAY": 86400, "HOUR": 3600, "MINUTE": 60, "SECOND": 1, "MICROSECOND": 0}
 _MONTHS = {"YEAR": 12, "QUARTER": 3, "MONTH": 1}
@@ -29,8 +30,8 @@ def describe_successor(table: PhysicalTable, since: int, names: Set[str]) -> str
     for each in table.definitions[table.definitions.index(table.at(since)) :]:
         if (name := each.info.full_name).lower() in names and name.lower() != own:
             return (
-                f"the table was named {name}, and another table has taken that name. If the rows "
-                f"were copied, {name} still has the change"
+                f"the table was named {private(name)}, and another table has taken that name. If "
+                f"the rows were copied, {private(name)} still has the change"
             )
     return ""
 

@@ -14,6 +14,7 @@ from bkctl.history.undo.dependencies import DecidedRow
 from bkctl.history.undo.table_writes import TableWrites
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.column_fit import fits
+from bkctl.user_data import private
 
 CONVERTED = "a column was converted to another type, which may not hold the old value unchanged"
 NARROWED = "the old value does not fit its column, which was modified since"
@@ -60,8 +61,9 @@ class ColumnChanges:
         if not self._damaged:
             return ""
         return (
-            f"a changed column was dropped since ({', '.join(sorted(self._damaged))}). If its "
-            "values were copied, the copy still has the change; bkctl changes shows the old values"
+            f"a changed column was dropped since ({private(', '.join(sorted(self._damaged)))}). If "
+            "its values were copied, the copy still has the change; bkctl changes shows the old "
+            "values"
         )
 
     def checked(self, decision: RowDecision, current: Row | None) -> RowDecision:

@@ -16,6 +16,7 @@ from bkctl.tidb.schema.ddl import quoted, type_of
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_info import NOT_NULL, Column
 from bkctl.tidb.values.decode_column import INTEGER_TYPES, TEXTS
+from bkctl.user_data import private
 
 _WHERE = "WHERE table_schema = %s AND table_name = %s"
 _COLUMNS = "column_name, column_type, is_nullable, character_maximum_length"
@@ -45,12 +46,12 @@ class LiveTables:
             )
         columns = {name.lower() for name, *_ in self._listed(info, _COLUMNS, "columns")}
         if different := columns ^ {each.name.folded for each in model.columns if not each.hidden}:
-            return f"the column {min(different)} was added or removed {_ADVICE}"
+            return f"the column {private(min(different))} was added or removed {_ADVICE}"
         # The entries of a new index on a virtual column may depend on the time zone.
         if any(each.is_virtual for each in model.columns):
             indexes = {name.lower() for (name,) in self._listed(info, "key_name", "tidb_indexes")}
             if added := indexes - {"primary", *(each.name.folded for each in model.indexes)}:
-                return f"the index {min(added)} was added {_ADVICE}"
+                return f"the index {private(min(added))} was added {_ADVICE}"
         return ""
 
     def column(self, info: TableInfo, column: Column) -> Column:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from bkctl.codec.tso import LOGICAL_BITS, format_ts
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists
+from bkctl.ui.terminal.printable import printable
 from bkctl.user_data import private
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ _LARGEST = 5
 # times smaller than the largest.
 _LARGE_FACTOR = 10
 _MAX_STATEMENT = 300
+_DDL_FIELDS = ("commit_ts", "database", "statement", "restore_ts")
 _FIELDS = ("start_ts", "commit_ts", "time", "rows", "tables", "updated_columns")
 _HEADER = f"  {'committed':24}  {'transaction':18}  {'rows':>9}  changes"
 
@@ -87,8 +89,8 @@ def print_transactions_json(
     print_json_lists(
         [
             ("time_ranges", OutputRows(("start_ts", "end_ts", "net"), window)),
-            ("transactions", OutputRows(_FIELDS, rows)),
-            ("ddl", OutputRows(("commit_ts", "database", "statement", "restore_ts"), statements)),
+            ("transactions", OutputRows(_FIELDS, rows, data=_FIELDS)),
+            ("ddl", OutputRows(_DDL_FIELDS, statements, data=_DDL_FIELDS)),
         ],
         fields,
     )
@@ -106,13 +108,13 @@ def _line(transaction: CommittedTransaction) -> str:
         updated = f"updated ({columns})" if columns else "updated"
         counts = {"inserted": each.inserted, updated: each.updated, "deleted": each.deleted}
         listed = ", ".join(f"{count:,} {name}" for name, count in counts.items() if count)
-        tables.append(f"{each.table}: {listed}")
+        tables.append(printable(f"{each.table}: {listed}"))
     id = transaction.start_ts or "(net difference)"
     return f"{_time(transaction.commit_ts)}  {id:<18}  {transaction.rows:9,}  {'; '.join(tables)}"
 
 
 def _ddl_line(ddl: Ddl) -> str:
-    return f"{_time(ddl.commit_ts)}  {'DDL':18}  {'':9}  {_statement(ddl)}"
+    return f"{_time(ddl.commit_ts)}  {'DDL':18}  {'':9}  {printable(_statement(ddl))}"
 
 
 def _statement(ddl: Ddl) -> str:

@@ -96,11 +96,11 @@ def print_plan(page: Page, plan: PrunePlan, *, dry_run: bool) -> None:
             verb = "keep" if decision.is_kept else "remove"
             size = format_size(decision.size)
             line = f"  {verb:<6}  {decision.name:<{width}}  {_about(decision)}  {size:>10}"
-            why = redaction.text("; ".join(decision.reasons))
+            why = "; ".join(decision.reasons)
             if decision.other_files:
                 others = format_count(decision.other_files, "other file")
                 why += f"; the directory is kept because it contains {others}"
-            if len(line) + 2 + len(why) <= page.width:
+            if len(line) + 2 + len(redaction.text(why)) <= page.width:
                 page.line(f"{line}  {why}")
             else:
                 page.line(line)
@@ -153,7 +153,7 @@ def _title(group: RetentionGroup) -> str:
         start, end = key_in_hex(window.start_key), key_in_hex(window.end_key)
         keys = f", keys {start or '(start)'} to {end or '(end)'}"
     cf = f" ({group.cf})" if group.cf else ""
-    tables = redaction.text(f", tables that fit {private(group.tables)}") if group.tables else ""
+    tables = f", tables that fit {private(group.tables)}" if group.tables else ""
     return f"{group.mode or 'unknown'}{cf} backups of {whose}{keys}{tables}"
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
 import msgspec
@@ -100,32 +100,37 @@ def print_undo_json(
     assumptions = ((each.table, each.row, each.text) for each in plan.assumptions())
     print_json_lists(
         [
-            ("tables", OutputRows(("table", *_OUTCOMES), tables)),
-            ("left_out", OutputRows(("table", "reason"), plan.left_out.items())),
-            ("remaining_damage", OutputRows(("table", "reason"), plan.remaining)),
+            ("tables", _rows(("table", *_OUTCOMES), tables)),
+            ("left_out", _rows(("table", "reason"), plan.left_out.items())),
+            ("remaining_damage", _rows(("table", "reason"), plan.remaining)),
             (
                 "conflicts",
-                OutputRows(("table", "row", "reason", "overwritten", "values"), conflicts),
+                _rows(("table", "row", "reason", "overwritten", "values"), conflicts),
             ),
-            ("later_writes", OutputRows(("table", "row", "columns"), later_writes)),
-            ("assumptions", OutputRows(("table", "row", "assumption"), assumptions)),
-            ("statements", OutputRows(_STATEMENT, () if is_uncertain else statements)),
-            ("uncertain_statements", OutputRows(_STATEMENT, statements if is_uncertain else ())),
-            ("gc_holds", OutputRows(("service", "until"), gc_holds)),
+            ("later_writes", _rows(("table", "row", "columns"), later_writes)),
+            ("assumptions", _rows(("table", "row", "assumption"), assumptions)),
+            ("statements", _rows(_STATEMENT, () if is_uncertain else statements)),
+            ("uncertain_statements", _rows(_STATEMENT, statements if is_uncertain else ())),
+            ("gc_holds", _rows(("service", "until"), gc_holds)),
         ],
         {**(fields or {}), **plan.omissions.fields()},
     )
+
+
+def _rows(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> OutputRows:
+    return OutputRows(columns, rows, data=("table", "row", "values", "columns", "sql"))
 
 
 def _row_lines(plan: UndoPlan) -> Iterator[str]:
     for conflict in plan.conflicts():
         yield from _conflict_lines(conflict)
     for each in plan.later_writes():
-        yield f"later write in {each.table} where {each.row}: kept {', '.join(each.columns)}"
+        kept = ", ".join(each.columns)
+        yield printable(f"later write in {each.table} where {each.row}: kept {kept}")
     general: dict[str, list[str]] = {}
     for one in plan.assumptions():
         if one.row:
-            yield f"assumed in {one.table} where {one.row}: {one.text}"
+            yield f"assumed in {one.table} where {printable(one.row)}: {one.text}"
         else:
             general.setdefault(one.text, []).append(one.table)
     for text, tables in general.items():
@@ -134,10 +139,10 @@ def _row_lines(plan: UndoPlan) -> Iterator[str]:
 
 def _conflict_lines(conflict: Conflict) -> Iterator[str]:
     kind = "overwritten conflict" if conflict.is_overwritten else "conflict"
-    yield f"{kind} in {conflict.table} where {conflict.row}: {conflict.reason}"
+    yield f"{kind} in {conflict.table} where {printable(conflict.row)}: {conflict.reason}"
     for each in conflict.values:
         before, after, current = map(_value, (each.before, each.after, each.current))
-        yield f"  {each.column}: before {before}, after {after}, now {current}"
+        yield printable(f"  {each.column}: before {before}, after {after}, now {current}")
 
 
 def _value(literal: str | None) -> str:

@@ -34,6 +34,7 @@ from bkctl.storage.base import (
     open_whole,
 )
 from bkctl.store.datadir.store_ident import API_V1, has_plain_keys
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     # Imported only for the deep level, because they load NumPy, which hashing does not need.
@@ -221,10 +222,8 @@ class PairCheck:
         # Some versions of br do not record the checksum of raw files.
         is_recorded = file.crc64xor or not self._is_raw
         if is_recorded and counted.crc64xor != file.crc64xor:
-            self._add_finding(
-                file,
-                f"has crc64xor {counted.crc64xor:016x}, backupmeta says {file.crc64xor:016x}",
-            )
+            found, listed = (private(f"{each.crc64xor:016x}") for each in (counted, file))
+            self._add_finding(file, f"has crc64xor {found}, backupmeta says {listed}")
 
     def _check_references(self) -> None:
         from bkctl.mvcc.check.backup_entries import References

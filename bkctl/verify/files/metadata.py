@@ -33,6 +33,7 @@ from bkctl.repository.backupmeta.names import (
 from bkctl.repository.backupmeta.schema_message import StatsObject
 from bkctl.repository.backupmeta.table_meta import IndexObject
 from bkctl.storage.base import NotFoundError
+from bkctl.user_data import private
 from bkctl.verify.files.file import Finding
 
 _CHUNK = 4 << 20
@@ -171,7 +172,7 @@ def _check_report(meta: BackupMeta, report: Report) -> Iterator[Finding]:
         ("files", report.files, len(meta.files)),
         ("total_kvs", report.total_kvs, sum(file.total_kvs for file in meta.files)),
         ("total_bytes", report.total_bytes, sum(file.total_bytes for file in meta.files)),
-        ("crc64xor", f"{report.crc64xor:016x}", f"{crc:016x}"),
+        ("crc64xor", private(f"{report.crc64xor:016x}"), private(f"{crc:016x}")),
         ("size", report.size, sum(file.size for file in meta.files)),
         ("backup_size", report.size, meta.backup_size or report.size),
     )

@@ -22,6 +22,7 @@ from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import open_whole
+from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -187,5 +188,5 @@ def _describe_key(default_key: bytes) -> str:
     try:
         raw_key, start_ts = split_versioned(default_key)
     except CorruptionError:
-        return f"stored key {default_key.hex().upper()}"
-    return f"key {raw_key.hex().upper()} at start_ts {start_ts}"
+        return f"stored key {private_key(default_key)}"
+    return f"key {private_key(raw_key)} at start_ts {start_ts}"
