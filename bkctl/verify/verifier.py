@@ -21,7 +21,7 @@ from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup, find_log, read_log_meta
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.process.events import Doubt, Listener
+from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
 from bkctl.repository.backup_dir.encryption import check_key
@@ -360,7 +360,7 @@ class Verifier:
             allows_gaps=self._allow_gaps,
         ).run()
         if checked.overruled is not None:
-            self._notify(Doubt(f"{backup_dir.name}: {checked.overruled}"))
+            self._notify(Notice(Kind.LOG_SIGN, {"sign": f"{backup_dir.name}: {checked.overruled}"}))
         if checked.unrecorded:
             what = "the names of its files cannot be recorded, so a later loss can go unnoticed"
             self._notify(routine(f"{backup_dir.name}: {what}: {checked.unrecorded}"))

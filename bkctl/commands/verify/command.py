@@ -20,11 +20,10 @@ from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
-from bkctl.commands.runtime.verdict import current_gate
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.commands.verify.options import VerifyOptions
 from bkctl.commands.verify.stores import ComparedStores, compared_stores
 from bkctl.errors import BkctlError, CancelledError, UnknownFormatError, UsageError
-from bkctl.process.events import Doubt
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui.terminal import log
@@ -205,10 +204,8 @@ def _for_adoption(options: VerifyOptions) -> VerifyOptions:
 
 
 def _notify(message: Message) -> None:
-    if isinstance(message, Doubt):
-        current_gate().doubt("incomplete", message)
-    elif isinstance(message, Notice) and is_doubt(message):
-        current_gate().verdict.admit([message])
+    if isinstance(message, Notice) and is_doubt(message):
+        current_verdict().admit([message])
     else:
         notify(message)
 
