@@ -5,6 +5,7 @@ Names, keys and row values contain tokens, which are searched for in all their s
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import shutil
@@ -16,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from bkctl import cli
+from bkctl.user_data import private
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
@@ -262,6 +264,28 @@ def test_user_data_is_hidden(shop, tmp_path, monkeypatch, command, has_key, as_j
     # The commands that print rows refuse the option.
     is_refused = not has_key and "--redact would hide" in done.stderr
     assert done.code == (2 if is_refused else COMMANDS[command]), done.stderr
+
+
+def test_requested_rows_keep_the_characters_that_serve_as_marks(tmp_path):
+    value, store, to = private("a"), tmp_path / "store", ("--storage", tmp_path / "repo")
+    _, _, (first, second, _) = _make_store(store, value.encode())
+    for name, ts in (("full", first), ("incr", second)):
+        done = bkctl("backup", "--db", store, *to, "--name", name, "--end-ts", ts, "--incremental")
+        assert done.code == 0, done.stderr
+    row = f"{DATABASE}.{TABLE}_r1"
+    assert bkctl("get", row, *to, "--json").document["row"][COLUMN] == value
+    assert (
+        bkctl("scan", "--start-key", row, *to, "--json").document["pairs"][0]["row"][COLUMN]
+        == value
+    )
+    for words in (("get", row), ("scan", "--start-key", row)):
+        assert ascii(value)[1:-1] in bkctl(*words, *to).stdout
+    times = "--start-ts", first, "--end-ts", second
+    (change,) = bkctl("changes", row, *to, *times, "--format", "jsonl").stdout.splitlines()
+    assert json.loads(change)["after"][COLUMN] == value
+    (step,) = bkctl("undo", *to, *times, "--json").document["statements"]
+    assert step["sql"] in bkctl("undo", *to, *times).stdout
+    assert value in step["sql"] or value.encode().hex() in step["sql"].lower()
 
 
 def test_every_command_has_a_row():

@@ -193,7 +193,7 @@ def get(
             raise typer.Exit(code)
         entry = row_reader(reader).entry(answer)
     if output.json:
-        print_json(answers.answer_document(entry, reader.end_ts) | cross_check_fields())
+        print_json(cross_check_fields(), data=answers.answer_document(entry, reader.end_ts))
     elif is_found:
         answers.print_answer(Page.of_stdout(), entry)
     if not is_found:

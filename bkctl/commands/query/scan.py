@@ -29,9 +29,8 @@ from bkctl.commands.runtime.verdict import current_gate
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
-from bkctl.ui.terminal.keys import describe_key
+from bkctl.ui.terminal.keys import describe_key, key_text
 from bkctl.ui.terminal.output import FormattedRows, OutputRows, Page, print_json_lists
-from bkctl.user_data import unmarked
 
 if TYPE_CHECKING:
     from bkctl.keys import KeySet
@@ -235,7 +234,7 @@ def _format_key_argument(raw_key: bytes) -> str:
     """Format a key as a command-line argument, using its table name if that is known."""
     if naming.table_name(table_of(raw_key) or 0) is None:
         return raw_key.hex().upper()
-    return shlex.quote(unmarked(describe_key(raw_key)))
+    return shlex.quote(key_text(raw_key))
 
 
 def _print_json(found: _LimitedScan) -> None:
