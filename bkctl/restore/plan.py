@@ -257,17 +257,6 @@ def make_restore_plan(
     )
 
 
-def admit_backup(request: RestoreRequest) -> None:
-    """Pass the requested keys through the gate, for a restore that has no plan."""
-    choice, keys = request.backup, KeySet.of([request.keys])
-    with open_storage(choice.storage) as storage:
-        reader = choice.open(storage)
-        if request.tables is not None:
-            ids = (each for table in reader.tables(request.tables) for each in table.physical_ids)
-            keys = (keys & keys_of_ids(ids)) | SCHEMA_KEYS
-        reader.admit(choice.gate, choice.storage, keys)
-
-
 def _select_tables(
     storage: Storage, request: RestoreRequest, loaded: LoadedChain, salvage: ChainSalvage | None
 ) -> tuple[KeySet, KeySet, list[str], list[Loss]]:

@@ -11,6 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.commands.restore.pd_settings import save_ttl_statements
+from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
+from bkctl.restore.tidb.progress import TableProgress
+from bkctl.user_data import private
+from bkctl.verdict.notice import routine
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
@@ -162,3 +167,15 @@ def test_redact_hides_the_names_of_a_damaged_table(made: Made) -> None:
             assert not [
                 name for name in ("shop", "orders", "'iv'") if name in done.stdout + done.stderr
             ]
+
+
+def test_checkpoints_and_saved_sql_have_the_plain_names() -> None:
+    record, name = TableProgress(), private("shop.orders")
+    record.keep_notes([f"a note on {name}", routine(f"a note on {name}")])
+    assert record.notes == ("a note on shop.orders",)
+    off = Setting(
+        SettingKind.TTL, name, SettingStatus.DISABLED, "in keyspace 1", (private("SQL;"),)
+    )
+    path = save_ttl_statements(SettingsReport((off,), ()), "run")
+    assert path is not None
+    assert path.read_text() == "-- shop.orders: in keyspace 1\nSQL;\n"

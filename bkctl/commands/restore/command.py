@@ -20,6 +20,7 @@ from bkctl.commands.restore.overwrite import check_as_new_options, put_back
 from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import check_table_options, into_tidb
+from bkctl.commands.restore.ways_out import fitting_advice
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 from bkctl.process.capacity import cores
@@ -111,12 +112,13 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
     """Run `bkctl restore`: restore a backup into a RocksDB directory, a TiKV cluster or a running
     TiDB, and print the result.
     """
-    with naming_other_backup(ctx, options):
+    with naming_other_backup(ctx, options), fitting_advice(options):
         _restore(ctx, options)
 
 
 def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     from bkctl.keys import KeyRange
+    from bkctl.repository.read.lost_keys import advising_skip_damaged
 
     options.check()
     options, remote = with_target_hosts(ctx, options)
@@ -142,7 +144,8 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
         if into is not None:
             _check_stores(into)
             check = partial(_check_cluster, options, into, server)
-        request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
+        with advising_skip_damaged(is_set=request.skips_damaged):
+            request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
@@ -225,8 +228,6 @@ def _into_running_cluster(
     --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
     are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
     """
-    from bkctl.restore.plan import admit_backup
-
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if server is not None:
         return into_tidb(
@@ -239,7 +240,6 @@ def _into_running_cluster(
             empty_indexes=empty_indexes,
         )
     if options.cluster.as_new:
-        admit_backup(into.what)
         return put_back(into, options.progress, as_json, dry_run=dry_run)
     return into_cluster(into, options.progress, as_json, dry_run=dry_run)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import typer
@@ -12,7 +12,6 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import is_typed, typed_config
 from bkctl.commands.options.table_filter import partition_filter
-from bkctl.commands.restore.ways_out import fitting_advice
 from bkctl.errors import Advice, NoSuchTableError, UsageError
 
 if TYPE_CHECKING:
@@ -35,11 +34,8 @@ def naming_other_backup(
     ctx: typer.Context, options: RestoreOptions | ExportOptions
 ) -> Iterator[None]:
     """Turn a NoSuchTableError into the command for the newest backup that has the tables."""
-    from bkctl.commands.restore.options import RestoreOptions
-
     try:
-        with fitting_advice(options) if isinstance(options, RestoreOptions) else nullcontext():
-            yield
+        yield
     except NoSuchTableError as e:
         from bkctl.repository.read.table_search import newest_with_tables
 

@@ -204,10 +204,9 @@ def put_back(
                 f"restored into cluster {pd.cluster_id}; if that is not intended, interrupt the "
                 "restore and check --pd"
             )
-        with advising_skip_damaged(is_set=False):
-            run = _OverwriteRun(request, chain, pd, warn, advance)
+        stack.enter_context(advising_skip_damaged())
+        run = _OverwriteRun(request, chain, pd, warn, advance)
         chain.admit(what.backup.gate, what.backup.storage, run.keys_read)
-        stack.enter_context(advising_skip_damaged(is_set=False))
         hold.begin(pd.cluster_id, 0, run.ts)
         commit_ts = run.write() if not dry_run else run.count()
         return AsNewResult(
