@@ -109,7 +109,7 @@ def changes(
     output: Output,
 ) -> None:
     """Run `bkctl changes`: list the selected transactions, or write their row changes."""
-    from bkctl.history.changes import expect_rows, select_tables
+    from bkctl.history.changes import decodable, expect_rows, select_tables
     from bkctl.history.ddl import list_ddl
     from bkctl.history.schemas import physical_tables
 
@@ -138,6 +138,8 @@ def changes(
         if chosen_format is None:
             _list_transactions(history, batches, ddl, sources, omissions, as_json=output.json)
         else:
+            if omissions.skips_damaged:
+                batches = (part for each in batches for part in decodable(each, omissions))
             for each in ddl:
                 log.info("ddl", describe_ddl(each))
             if spec is None:
@@ -160,16 +162,17 @@ def _opened(
     """Yield the selected history, or with --skip-damaged, what GC has left of it in stores."""
     end_ts = selection.end_ts
     with contextlib.ExitStack() as stack:
-        stack.callback(omissions.admit)
         try:
-            opened = open_history(sources, start_ts, end_ts, selection.tables)
+            opened = open_history(sources, start_ts, end_ts, selection.tables, omissions)
             history = stack.enter_context(opened)
         except GcPassedError as e:
             if e.safe_point is None or not reads_stores(sources):
                 raise
             reason = f"the GC safe point {format_ts(e.safe_point)} is past the start"
             omissions.skip(ALL_KEYS, e, Flag.SKIP_DAMAGED, reason)
-            remains = open_remains(sources, start_ts, e.safe_point)
+            remains = open_remains(
+                sources, start_ts, e.safe_point, omissions, end_ts and int(end_ts)
+            )
             history = stack.enter_context(remains)
         yield history
 
@@ -292,7 +295,7 @@ def _read(
     omissions: Omissions,
 ) -> Iterator[ChangeBatch]:
     """Yield the selected changes, and add the commit timestamp of each --txn to `found`."""
-    from bkctl.history.changes import IncomparableError, decodable, read_changes
+    from bkctl.history.changes import IncomparableError, read_changes
     from bkctl.repository.backup_dir.table_scope import keys_of_ids
 
     txns = selection.txns
@@ -301,7 +304,7 @@ def _read(
             for batch in read_changes(history, table, txns, key):
                 if txns:
                     found.update((each.start_ts, each.commit_ts) for each in batch.changes)
-                yield from decodable(batch, omissions) if omissions.skips_damaged else [batch]
+                yield batch
         except IncomparableError as e:
             omissions.skip(keys_of_ids([table.id]), e, Flag.ALLOW_GAPS)
     if txns - found.keys():  # A gap may be the reason.

@@ -27,7 +27,8 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.commands.runtime.cross_check import keep_cross_check
 from bkctl.commands.runtime.verdict import current_gate, current_verdict
-from bkctl.errors import BkctlError, GcPassedError, UsageError
+from bkctl.errors import Advice, BkctlError, GcPassedError, UsageError
+from bkctl.history.sources.omissions import Omissions
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
 from bkctl.verdict.notice import routine
 
@@ -107,20 +108,28 @@ class HistorySources(OptionGroup, frozen=True):
 
 @contextlib.contextmanager
 def open_history(
-    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None = None
+    sources: HistorySources,
+    start_ts: int,
+    end_ts: int | None,
+    rules: Sequence[str] | None = None,
+    omissions: Omissions | None = None,
 ) -> Iterator[History]:
     """Open the source that the options select, and yield its row changes in (start_ts, end_ts].
 
     `end_ts` must not be before `start_ts`; None means the newest time that the source has. If
     `start_ts` was derived from --txn, the history may start later, where the source does. `rules`
-    are the values of --filter, so that backups of only those tables can be used.
+    are the values of --filter, so that backups of only those tables can be used. `omissions`
+    gets the keys that cannot be read, which are listed when the block ends.
     """
-    sources = _without_overridden(sources)
+    sources, omissions = _without_overridden(sources), omissions or Omissions()
     with contextlib.ExitStack() as stack:
+        stack.callback(omissions.admit)
         first = start_ts
         while True:
             try:
-                history = stack.enter_context(_open_source(sources, first, end_ts, rules))
+                history = stack.enter_context(
+                    _open_source(sources, first, end_ts, rules, omissions)
+                )
                 break
             except GcPassedError as e:
                 if e.safe_point is None or e.safe_point > _latest_start(start_ts, end_ts):
@@ -150,13 +159,20 @@ def reads_stores(sources: HistorySources) -> bool:
 
 
 @contextlib.contextmanager
-def open_remains(sources: HistorySources, start_ts: int, safe_point: int) -> Iterator[StoreHistory]:
+def open_remains(
+    sources: HistorySources,
+    start_ts: int,
+    safe_point: int,
+    omissions: Omissions,
+    end_ts: int | None = None,
+) -> Iterator[StoreHistory]:
     """Yield the history since `start_ts` that survives in the stores after GC to `safe_point`."""
     sources = _without_overridden(sources)
     with contextlib.ExitStack() as stack:
+        stack.callback(omissions.admit)
         while True:
             try:
-                opened = _store_history(sources, int(start_ts), None, safe_point)
+                opened = _store_history(sources, int(start_ts), end_ts, omissions, safe_point)
                 history = stack.enter_context(opened)
                 break
             except GcPassedError as e:
@@ -207,15 +223,19 @@ def _latest_start(start_ts: int, end_ts: int | None) -> int:
 
 
 def _open_source(
-    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
+    sources: HistorySources,
+    start_ts: int,
+    end_ts: int | None,
+    rules: Sequence[str] | None,
+    omissions: Omissions,
 ) -> contextlib.AbstractContextManager[History]:
     if sources.backups.storage is not None and not sources.db:
         if sources.log.log_url is None:
-            return _backup_history(sources, start_ts, end_ts, rules)
-        return _log_history(sources, start_ts, end_ts, rules)
+            return _backup_history(sources, start_ts, end_ts, rules, omissions)
+        return _log_history(sources, start_ts, end_ts, rules, omissions)
     start_ts, end_ts = int(start_ts), None if end_ts is None else int(end_ts)
     if sources.db or sources.hosts.topology is not None:
-        return _store_history(sources, start_ts, end_ts)
+        return _store_history(sources, start_ts, end_ts, omissions)
     if sources.pd is not None:
         return _cluster_history(sources, start_ts, end_ts)
     raise UsageError(
@@ -267,7 +287,11 @@ def _without_overridden(sources: HistorySources) -> HistorySources:
 
 @contextlib.contextmanager
 def _store_history(
-    sources: HistorySources, start_ts: int, end_ts: int | None, intact_ts: int = 0
+    sources: HistorySources,
+    start_ts: int,
+    end_ts: int | None,
+    omissions: Omissions,
+    intact_ts: int = 0,
 ) -> Iterator[StoreHistory]:
     from bkctl.history.sources.stores import store_history
     from bkctl.source.workers import backup_workers
@@ -282,7 +306,7 @@ def _store_history(
     request = access.proving(_store_request(sources, end_ts))
     with (
         backup_workers(1) if remote is None else remote_workers(remote) as executor,
-        store_history(request, executor, start_ts, end_ts, notify, intact_ts) as history,
+        store_history(request, executor, start_ts, end_ts, notify, intact_ts, omissions) as history,
     ):
         yield history
 
@@ -293,7 +317,9 @@ def _store_request(sources: HistorySources, end_ts: int | None) -> SourceRequest
     from bkctl.source.model.scope import Scope
 
     store_id = sources.backups.store_id
-    stores = sources.access.openings(sources.db, store_id=store_id)
+    stores = sources.access.openings(
+        sources.db, salvages=bool(sources.skip_damaged), store_id=store_id
+    )
     if end_ts is None:
         check_clock(each.path for each in stores)
     return structs.replace(
@@ -341,9 +367,14 @@ def _admit(
 
 @contextlib.contextmanager
 def _backup_history(
-    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
+    sources: HistorySources,
+    start_ts: int,
+    end_ts: int | None,
+    rules: Sequence[str] | None,
+    omissions: Omissions,
 ) -> Iterator[History]:
     from bkctl.history.sources.backups import backup_history
+    from bkctl.storage.url import open_storage
     from bkctl.tidb.table_filter import TableFilter
 
     tables = TableFilter.parse(rules) if rules else None
@@ -351,7 +382,9 @@ def _backup_history(
         start_ts = end_of_millisecond(start_ts + 1)
     cipher, store_id = sources.encryption.cipher(), sources.backups.store_id
     with (
-        sources.backups.open(cipher) as storage,
+        open_storage(
+            sources.backups.spec(cipher, skips_damaged=omissions.skips_damaged)
+        ) as storage,
         backup_history(
             storage,
             start_ts,
@@ -360,6 +393,8 @@ def _backup_history(
             store_id=store_id,
             tables=tables,
             admit=partial(_admit, sources, rules),
+            omissions=omissions,
+            work_dir=sources.access.work_dir,
         ) as history,
     ):
         yield history
@@ -367,7 +402,11 @@ def _backup_history(
 
 @contextlib.contextmanager
 def _log_history(
-    sources: HistorySources, start_ts: int, end_ts: int | None, rules: Sequence[str] | None
+    sources: HistorySources,
+    start_ts: int,
+    end_ts: int | None,
+    rules: Sequence[str] | None,
+    omissions: Omissions,
 ) -> Iterator[History]:
     """Yield the row changes in a log backup, followed with --pd by the cluster's newer changes.
 
@@ -377,7 +416,9 @@ def _log_history(
     from bkctl.history.sources.joined import JoinedHistory
     from bkctl.history.sources.log import log_history
     from bkctl.pitr.log.base import earliest_base_end
+    from bkctl.pitr.log.damage import LogSalvage
     from bkctl.pitr.replay.witnesses import running_cluster
+    from bkctl.storage.url import open_storage
 
     cipher = sources.encryption.cipher()
     with contextlib.ExitStack() as stack:
@@ -399,11 +440,16 @@ def _log_history(
                 yield later
                 return
             end_ts = checkpoint
-        storage = stack.enter_context(sources.backups.open(cipher))
+        storage = stack.enter_context(
+            open_storage(sources.backups.spec(cipher, skips_damaged=omissions.skips_damaged))
+        )
         if start_ts < latest:
             first = earliest_base_end(storage, log, sources.backups.store_id)
             if start_ts < first <= min(latest, checkpoint):
                 start_ts = first
+        if omissions.skips_damaged:
+            omissions.log = LogSalvage()
+            log = log.salvaging(omissions.log)
         tls = sources.tls.make() if sources.pd else None
         opened = log_history(
             storage,
@@ -438,8 +484,8 @@ def _after_log(
             raise GcPassedError(
                 f"{STOP_GC}. {log.where}: the log backup ends at {format_ts(log.range.end_ts)}, "
                 f"and the cluster's GC safe point is past {format_ts(start_ts)}, so the changes in "
-                "between are unknown. Omit --pd to read only the log"
-            ) from None
+                "between are unknown"
+            ).advising(Advice("To read only the log", {"pd": None})) from None
         if not log.is_of_cluster(history.cluster_id):
             raise UsageError(
                 f"{log.where}: the log backup is of cluster {log.cluster_id}, but --pd belongs to "

@@ -274,13 +274,15 @@ def _plan_exactly(
     start_ts = selection.checked_start()
     with contextlib.ExitStack() as stack:
         # The writes after the selected ones are needed too, but backups do not have them.
-        history = stack.enter_context(open_history(sources, start_ts, None, selection.tables))
+        history = stack.enter_context(
+            open_history(sources, start_ts, None, selection.tables, plan.omissions)
+        )
         selection.check_source(is_net=history.is_net)
         if isinstance(history, StoreHistory):
             history.require_whole(selection.end_ts or 0)
         if history.is_net:
             history = stack.enter_context(
-                open_history(sources, start_ts, selection.end_ts, selection.tables)
+                open_history(sources, start_ts, selection.end_ts, selection.tables, plan.omissions)
             )
         title = fill(plan, history)
         selection.check_found(plan.found_txns, history.end_ts)

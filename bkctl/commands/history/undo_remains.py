@@ -56,7 +56,7 @@ def plan_remains(
         "so bkctl reads what remains in the stores. Save the output, because any compaction can "
         "remove more. For an exact result, read a log backup with --storage and --log",
     )
-    with open_remains(sources, selection.checked_start(), safe_point) as history:
+    with open_remains(sources, selection.checked_start(), safe_point, plan.omissions) as history:
         history.require_whole(selection.end_ts or 0)
         title, wanted = fill(plan, history), table_filter(selection.tables)
         tables = [each for each in physical_tables(history, wanted) if each.matches(wanted)]

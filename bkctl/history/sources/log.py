@@ -32,11 +32,10 @@ from bkctl.history.model import (
     Schemas,
     Version,
 )
-from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import missing_writes, open_base, recovery_point, replay_start
-from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
@@ -52,15 +51,14 @@ from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.lost_keys import Loss, TablesByKey
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
 from bkctl.user_data import private, private_key
 from bkctl.verdict.decision import Verdict, way_out
-from bkctl.verdict.kinds import Flag, Kind
-from bkctl.verdict.notice import Message, Notice, routine
+from bkctl.verdict.kinds import Flag
+from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -100,8 +98,6 @@ def log_history(
     compare the log with later backups. `verdict` gets the gaps of the keys as they are read.
     """
     end_ts, verdict = log.range.end_ts if end_ts is None else end_ts, verdict or Verdict()
-    if verdict.allows(Flag.SKIP_DAMAGED):
-        log = log.salvaging(LogSalvage())
     log.check_covers(start_ts, end_ts)
     log = log.checked_by(storage).needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
@@ -274,7 +270,7 @@ class _LogHistory:
                     "for signs of rows that it lacks. bkctl undo searches that part too"
                 )
             )
-        notes += self._skipped()
+        notes += self._log.salvage.warnings if self._log.salvage else ()
         window = LogWindow(self._log, self._replay_start, self.end_ts, self._work_dir)
         for restore in restores_during_base(window):
             known = {id for each in self._schemas.all_tables() for id in each.physical_ids}
@@ -282,18 +278,6 @@ class _LogHistory:
             if any(self._log.has_parts(self.start_ts, self.end_ts, e, 1) for e in unknown.ranges):
                 notes.append(missing_tables(restore, unknown))
         return notes
-
-    def _skipped(self) -> Iterator[Message]:
-        """Yield the damage that --skip-damaged has passed over so far."""
-        if (salvage := self._log.salvage) is None:
-            return
-        yield from salvage.warnings
-        if uncertain := list(salvage.uncertain(ALL_KEYS)):
-            names = {id: e.full_name for e in self._schemas.all_tables() for id in e.physical_ids}
-            tables = TablesByKey(names)
-            for each in uncertain:
-                reason = tables.describe_keys(Loss(each.keys, each.reason), "uncertain keys")
-                yield Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, KeySet((each.keys,)))
 
     @property
     def cross_check(self) -> CrossCheck:

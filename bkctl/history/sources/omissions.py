@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.errors import BkctlError
-from bkctl.keys import KeySet
+from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.repository.read.lost_keys import Loss, TablesByKey
 from bkctl.user_data import private
 from bkctl.verdict.decision import Verdict, way_out
@@ -45,7 +45,8 @@ class Omissions:
     @property
     def losses(self) -> list[Loss]:
         """The key ranges that have been found so far, in order."""
-        found = *self._losses, *(self.log.losses if self.log else ())
+        of_log = self.log.uncertain(ALL_KEYS) if self.log else ()
+        found = *self._losses, *(Loss(each.keys, each.reason) for each in of_log)
         return sorted(found, key=lambda each: each.keys.start_key)
 
     @property

@@ -24,9 +24,6 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.meta_reader import TableInfo
     from bkctl.tidb.schema.table_names import TableNames
 
-SKIP_DAMAGED_ADVICE = "add --skip-damaged to save the data that can still be read"
-"""The remedy for a backup with a corrupt or missing SST file."""
-
 _MAX_NAMES = 10
 
 

@@ -108,7 +108,7 @@ def test_damage_is_skipped_by_get_and_changes(scene):
     get = "get", row_key(PLAIN, 3).hex(), *options
     assert "uncertain" in follow(bkctl(*get), 5).stderr
     outcome = follow(bkctl("changes", *options, "--start-ts", 15, "--filter", "shop.plain"), 5)
-    assert ("1 inserted" in outcome.stdout, "uncertain keys" in outcome.stderr) == (True, True)
+    assert ("1 inserted" in outcome.stdout, "missing or wrong" in outcome.stderr) == (True, True)
 
 
 def test_a_corrupt_base_is_skipped_by_get_and_changes(scene):
@@ -117,7 +117,7 @@ def test_a_corrupt_base_is_skipped_by_get_and_changes(scene):
     get = "get", row_key(PLAIN, 2).hex(), *source(scene)[:2]
     assert "the key is lost" in follow(bkctl(*get), 5).stderr
     changes = "changes", *source(scene), "--start-ts", 15, "--filter", "shop.plain"
-    assert "uncertain keys" in follow(bkctl(*changes), 5).stderr
+    assert "missing or wrong" in follow(bkctl(*changes), 5).stderr
 
 
 def test_allow_gaps_turns_keys_that_are_not_covered_into_8(scene):
