@@ -376,7 +376,7 @@ def with_log(
     with replayed(
         options.log_backup,
         wanted,
-        skips_damaged=None if request.update or cluster.as_new else request.skips_damaged,
+        skips_damaged=request.skips_damaged,
         pd=cluster.pd,
         tls=tls,
         progress=options.progress.value,
