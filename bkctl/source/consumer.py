@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bkctl.source.worker.messages import Consumer, RangeOutput, RangeScan
+from bkctl.source.worker.messages import Consumer, RangeOutput, RangeScan, TooNarrowColumnError
 from bkctl.source.worker.uploader import PendingFile
 
 if TYPE_CHECKING:
@@ -22,6 +22,7 @@ __all__ = [
     "RangeScan",
     "RangeSummary",
     "StoredRangeConsumer",
+    "TooNarrowColumnError",
 ]
 
 

@@ -22,26 +22,10 @@ from bkctl.repository.backupmeta.meta import BackupFile
 
 if TYPE_CHECKING:
     from bkctl.mvcc.scan.changed_scan import ChainRead
+    from bkctl.source.worker.messages import Columns
 
 LOCKED = "key_is_locked"
 """The kind of failure of a range that a transaction lock blocks."""
-
-
-Columns = tuple[tuple[int, tuple[int, ...]], ...]
-"""Table IDs, each with the IDs of some of its columns."""
-
-
-class TooNarrowColumnError(BkctlError):
-    """An export must be repeated with wider Parquet types for `columns`.
-
-    For a table without a schema, they are the fields that were newly found in its rows.
-    """
-
-    kind = "too_narrow"
-
-    def __init__(self, columns: Columns) -> None:
-        super().__init__("some values do not fit the columns of the export's files")
-        self.columns = columns
 
 
 class RangeFailure(Struct, frozen=True):

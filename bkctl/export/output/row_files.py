@@ -43,8 +43,7 @@ from bkctl.mvcc.format.version_batch import decode_timestamps
 from bkctl.mvcc.scan.default_cf_values import LongValues
 from bkctl.mvcc.scan.raw_scan import RawScanner
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.source.consumer import PendingFile, RangeScan
-from bkctl.source.results import TooNarrowColumnError
+from bkctl.source.consumer import PendingFile, RangeScan, TooNarrowColumnError
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.row.decode import DamagedRowError

@@ -32,8 +32,9 @@ from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKey
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of
 from bkctl.source.dispatch.executor import Workers
 from bkctl.source.dispatch.needed_files import NeededFiles
-from bkctl.source.results import LOCKED, Columns, RangeFailure, RunResult
+from bkctl.source.results import LOCKED, RangeFailure, RunResult
 from bkctl.source.worker.messages import (
+    Columns,
     Omitted,
     RangeAdvanced,
     RangeDone,

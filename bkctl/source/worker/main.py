@@ -25,7 +25,6 @@ from bkctl.process.shortage import describe_failure, shortage_from_error
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, write_checkpoints
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.source.results import TooNarrowColumnError
 from bkctl.source.worker.chain_view import ChainView
 from bkctl.source.worker.key_routes import Routes
 from bkctl.source.worker.messages import (
@@ -37,6 +36,7 @@ from bkctl.source.worker.messages import (
     RangeStarted,
     ScanTask,
     StorageUsed,
+    TooNarrowColumnError,
 )
 from bkctl.source.worker.txn_range import Advance, BaseReader, Ranges
 from bkctl.source.worker.uploader import Outcome, PendingFile, PendingRanges, Saver

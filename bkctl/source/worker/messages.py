@@ -11,7 +11,6 @@ from bkctl.errors import BkctlError
 from bkctl.keys import KeyRange
 from bkctl.process import heartbeat
 from bkctl.repository.backupmeta.names import CHECKPOINT_FOLDER
-from bkctl.source.results import Columns
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.store.db.open_database import open_database
 
@@ -312,6 +311,23 @@ class RangeDone(Struct, frozen=True):
     omitted: Omitted | None = None
     summarized: tuple[int, int] = (0, 0)
     chain_reads: tuple[ChainRead, ...] = ()
+
+
+Columns = tuple[tuple[int, tuple[int, ...]], ...]
+"""Table IDs, each with the IDs of some of its columns."""
+
+
+class TooNarrowColumnError(BkctlError):
+    """An export must be repeated with wider Parquet types for `columns`.
+
+    For a table without a schema, they are the fields that were newly found in its rows.
+    """
+
+    kind = "too_narrow"
+
+    def __init__(self, columns: Columns) -> None:
+        super().__init__("some values do not fit the columns of the export's files")
+        self.columns = columns
 
 
 class RangeFailed(Struct, frozen=True):
