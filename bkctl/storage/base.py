@@ -71,9 +71,14 @@ class DeniedError(UnavailableError):
 
     The causes are permissions, an archive storage class, and a disabled encryption key.
     `modified` is the Unix time of the last change to its top-level directory, or 0 if unknown.
+    `url` is that of the storage that has refused.
     """
 
     modified = 0.0
+
+    def __init__(self, message: str, url: str = "") -> None:
+        super().__init__(message)
+        self.url = url
 
 
 class MissingTargetError(ReadError):

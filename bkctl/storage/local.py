@@ -536,7 +536,7 @@ def os_failure(url: str, name: str, what: str, error: OSError) -> StorageError:
     if code in IO_ERRNOS and what in (_OPENING, _READING, _LOOKING_UP, _LISTING):
         return ReadError(str(storage_error))
     if code in DENIED_ERRNOS:
-        return DeniedError(str(storage_error))
+        return DeniedError(str(storage_error), url)
     if code in SHORTAGE_ERRNOS:
         return UnavailableError(str(storage_error))
     return NotFoundError(str(storage_error)) if code == errno.ENOENT else storage_error

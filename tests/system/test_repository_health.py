@@ -88,7 +88,7 @@ def test_only_a_check_that_reads_the_file_clears_a_finding(site):
 def test_a_wrong_key_is_no_finding_but_fails_status(site):
     site.backup("secret", 3, *KEY, "11" * 16)
     assert site.run("verify", "--level", "deep", *KEY, "22" * 16).code == 2
-    assert not (site.repo / ".bkctl-checks").exists()
+    assert {each.suffix for each in (site.repo / ".bkctl-checks").iterdir()} == {".adopted"}
     done = site.run("status", "--json", *KEY, "22" * 16)
     assert (done.code, done.document["status"]) == (5, "wrong_key")
     done = site.run("status", "--warnings-only")

@@ -202,7 +202,7 @@ class _Copier:
             findings = each.run(self._lock.check, self._bases_of(backup.name))
             is_gone = bool(findings) and not own.is_complete()
         except DeniedError as e:
-            if not str(e).startswith(f"{self._source.url}: "):
+            if e.url != self._source.url:
                 raise  # The target would refuse the other backups too.
             return _make_result(backup, CopyState.LEFT_OUT, why=str(e))
         except (UsageError, NotFoundError):

@@ -91,7 +91,7 @@ def status_failure(
     if transient or status in TRANSIENT_STATUSES:
         return TransientError(str(error), is_answer=status > 0, pause=_seconds(retry_after))
     if denied:
-        return DeniedError(str(error))
+        return DeniedError(str(error), url)
     return UnavailableError(str(error)) if status in (401, 403) else error
 
 
