@@ -50,7 +50,7 @@ from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
 from bkctl.commands.runtime.remedies import PARAMS, with_remedy
 from bkctl.commands.runtime.store_groups import advising_groups
 from bkctl.commands.runtime.verdict import ending_as_admitted
-from bkctl.errors import BkctlError, UsageError
+from bkctl.errors import BkctlError, MissingInputError, UsageError
 from bkctl.process import interrupts, phases, streams
 from bkctl.process.bugs import WorkerBugError
 from bkctl.process.files.access import private_files
@@ -276,8 +276,10 @@ class BkctlGroup(TyperGroup):
 
         def describe(error: BkctlError) -> str:
             message = with_remedy(error, ctx.invoked_subcommand, ctx.meta.get(PARAMS, {}))
-            is_usage = isinstance(error, UsageError)
-            return with_br_hint(message, ctx.meta[_WORDS]) if is_usage else message
+            if error.advice or not isinstance(error, UsageError):
+                return message
+            missing = error.name if isinstance(error, MissingInputError) else ""
+            return with_br_hint(message, ctx.meta[_WORDS], missing=missing)
 
         with private_files(), error_boundary(describe, ctx.meta[_WORDS]), _reporting_refusal(ctx):
             return super().invoke(ctx)

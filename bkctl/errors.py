@@ -35,7 +35,10 @@ class Advice(NamedTuple):
 
 
 class BkctlError(Exception):
-    """Base class of user-facing errors. `str(error)` is the complete one-line message."""
+    """Base class of user-facing errors. `str(error)` is the complete one-line message.
+
+    That is the `problem`, and then any `remedy`. Without one, the command line adds a general one.
+    """
 
     exit_code: ClassVar[int] = 1
     kind: ClassVar[str] = "other"
@@ -44,10 +47,20 @@ class BkctlError(Exception):
     advice: tuple[Advice, ...] = ()
     """The commands that get further. An error that is raised `from` this one inherits them."""
 
+    def __init__(self, problem: str = "", *, remedy: str = "") -> None:
+        separator = ". " if remedy[:1].isupper() else "; "
+        super().__init__(f"{problem}{separator}{remedy}" if remedy else problem)
+        self.problem, self.remedy = problem, remedy
+
     def advising(self, *advice: Advice) -> Self:
         """Add `advice`, and return this error."""
         self.advice += advice
         return self
+
+
+def problem_of(error: BaseException) -> str:
+    """Return the message of any exception without a remedy."""
+    return error.problem if isinstance(error, BkctlError) else str(error)
 
 
 class UsageError(BkctlError):
@@ -58,6 +71,18 @@ class UsageError(BkctlError):
 
 class NoSuchTableError(UsageError):
     """The source has no table or partition that the user has selected."""
+
+
+class MissingInputError(UsageError):
+    """A backup, directory or option is missing."""
+
+    name = ""
+    """The word that the user has typed for it, or the option."""
+
+    def named(self, name: object) -> Self:
+        """Set `name`, and return this error."""
+        self.name = str(name)
+        return self
 
 
 class GcPassedError(UsageError):
@@ -84,8 +109,16 @@ class RegionMapError(UsageError):
     """
 
 
+class RegionBoundsError(RegionMapError):
+    """A Region's keys are invalid. The code that finds this does not know the map's file."""
+
+
 class SourceError(UsageError):
     """The directory to read is not a TiKV store, or standard RocksDB cannot read it."""
+
+
+class MissingStoreError(SourceError, MissingInputError):
+    """A store's directory does not exist."""
 
 
 class UnsupportedStoreError(UsageError):

@@ -14,8 +14,8 @@ def read_region(region: metapb_pb2.Region, leader: metapb_pb2.Peer | None = None
     """
     if region.id == 0 or (region.end_key and region.start_key >= region.end_key):
         raise ClusterError(
-            f"PD returned Region {region.id} with an invalid ID or key range. Check that --pd "
-            "is the address of a PD server"
+            f"PD returned Region {region.id} with an invalid ID or key range",
+            remedy="Check that --pd is the address of a PD server",
         )
     return Region(
         region.id,

@@ -119,7 +119,8 @@ class SqlClient:
                     "--tidb-ca, and for REQUIRE X509 also --tidb-cert and --tidb-key"
                 ) from None
             raise ClusterError(
-                f"{server} cannot be reached: {message}; check --tidb, and that TiDB is running"
+                f"{server} cannot be reached: {message}",
+                remedy="check --tidb, and that TiDB is running",
             ) from None
         return connection
 

@@ -108,6 +108,7 @@ class StoreCheck(Struct, frozen=True):
     - `cluster`: what it knows about its cluster.
     - `statuses`: its replicas, until the stores' histories have been compared.
     - `is_outdated`: whether an unsafe recovery has removed it from the cluster.
+    - `is_reachable`: whether its host answers.
     """
 
     options: SourceOptions
@@ -131,6 +132,7 @@ class StoreCheck(Struct, frozen=True):
     cluster: ClusterFacts = ClusterFacts()
     statuses: tuple[ReplicaStatus, ...] = ()
     is_outdated: bool = False
+    is_reachable: bool = True
 
     @property
     def state(self) -> str:

@@ -99,7 +99,8 @@ class JobLoop:
             yield from self.poll(_POLL_SECONDS)
         if not self.cancelled and (self._unfinished > 0 or any(True for _ in left)):
             raise WorkerDiedError(
-                "the worker processes stopped before all jobs had run; run the command again"
+                "the worker processes stopped before all jobs had run",
+                remedy="run the command again",
             )
 
     def results(

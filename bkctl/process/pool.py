@@ -367,8 +367,9 @@ class WorkerPool:
             self._failed_starts += 1
             if self._failed_starts >= _STARTS_BEFORE_GIVING_UP:
                 raise WorkerDiedError(
-                    "cannot start worker processes: they repeatedly exit during startup "
-                    f"({worker.death}); check that the machine has free memory"
+                    f"cannot start worker processes: they repeatedly exit during startup "
+                    f"({worker.death})",
+                    remedy="check that the machine has free memory",
                 )
             if worker.job is not None:
                 self._queue.appendleft(worker.job)

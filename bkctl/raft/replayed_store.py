@@ -138,7 +138,7 @@ class RaftSource(Source):
         if RAFT in self.families and was_applied(self.raft_records(APPLY_START, APPLY_END)):
             raise DamagedStoreError(
                 f"{self.path}: the store's Raft log (raft-engine/ or raft/ in "
-                f"{data_dir_of(self.path)}) is missing, so acknowledged writes may be missing "
-                "too; specify its location with --raft-dir, or read only the KV store with "
-                "--raft-log ignore"
+                f"{data_dir_of(self.path)}) is missing, so acknowledged writes may be missing too",
+                remedy="specify its location with --raft-dir, or read only the KV store with "
+                "--raft-log ignore",
             )

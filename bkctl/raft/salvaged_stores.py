@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError
+from bkctl.errors import AccessError, CorruptionError, SourceError, StoreReadError, problem_of
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_selection import check_idents
@@ -129,7 +129,7 @@ class _LocalSalvager(Struct):
         return _elect(options, self.is_cancelled, self.check, self.allow_minority)
 
     def open_alone(self, number: int, why: Exception) -> OpenStore:
-        return open_alone(self.options[number], str(why), self.is_cancelled, self.check)
+        return open_alone(self.options[number], problem_of(why), self.is_cancelled, self.check)
 
     def combine(
         self, chosen: Stores, last_resort: Sequence[OpenStore], left_out: Sequence[LeftOut]
@@ -239,7 +239,7 @@ def _open_one(
     except _UNREADABLE as e:
         if not options.rebuilds:
             raise
-        alone = open_alone(options, str(e), is_cancelled, check)
+        alone = open_alone(options, problem_of(e), is_cancelled, check)
         return SalvagedStores(Stores((), {}, allow_minority=allow_minority), [alone], ())
     return found
 
@@ -306,10 +306,9 @@ def open_alone(
         check(source)
         source.require("default")
         stack.pop_all()
-    cause = why.partition("; ")[0]
     source.damage.uncertain.append(
         UncertainKeys(
-            f"{cause}; the store is read without its Raft log and Region records, so recent writes "
+            f"{why}; the store is read without its Raft log and Region records, so recent writes "
             "may be missing, and rows that were deleted or moved to another store can reappear"
         )
     )

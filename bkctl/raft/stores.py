@@ -378,8 +378,8 @@ def combined_store_options(options: Sequence[SourceOptions]) -> list[SourceOptio
 def no_raft_log(path: Path) -> SourceError:
     """Return the error for a store that has no Raft log although replica selection needs it."""
     return DamagedStoreError(
-        f"{path}: no Raft log was found, but it is needed to select a replica of each Region; "
-        "specify the store's data directory, which contains raft-engine/ or raft/"
+        f"{path}: no Raft log was found, but it is needed to select a replica of each Region",
+        remedy="specify the store's data directory, which contains raft-engine/ or raft/",
     )
 
 

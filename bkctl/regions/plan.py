@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.codec import memcomparable
-from bkctl.errors import CorruptionError, RegionMapError, UsageError
+from bkctl.errors import CorruptionError, RegionBoundsError, UsageError
 from bkctl.keys import KeyRange
 from bkctl.regions.collector import collector_paused
 from bkctl.regions.region import Region
@@ -285,8 +285,8 @@ def _check_keys(region: Region, is_raw: bool, checked: bytes | None = None) -> N
     raw_end_key = _check_key(region.id, "end_key", region.end_key, is_raw)
     if region.end_key and not raw_end_key:
         # Once decoded, this key would be mistaken for an unbounded end.
-        raise RegionMapError(
-            f"region map: Region {region.id}: end_key is the encoded empty key, so the "
+        raise RegionBoundsError(
+            f"Region {region.id}: end_key is the encoded empty key, so the "
             "Region can contain no keys; remove the Region from the map"
         )
 
@@ -296,7 +296,7 @@ def _check_key(region_id: int, field: str, encoded_key: bytes, is_raw: bool) -> 
     try:
         return to_raw_key(encoded_key, is_raw)
     except CorruptionError as e:
-        raise RegionMapError(
-            f"region map: Region {region_id}: {field} {e}; use --raw if the cluster holds "
+        raise RegionBoundsError(
+            f"Region {region_id}: {field} {e}; use --raw if the cluster holds "
             "RawKV data, otherwise fetch the Region map again"
         ) from None

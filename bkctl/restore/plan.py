@@ -211,8 +211,8 @@ def make_restore_plan(
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):
             raise DamagedBackupError(
-                f"{storage.url}: backup {corrupt.name}: {corrupt.report_damage}. Use another "
-                "backup or copy"
+                f"{storage.url}: backup {corrupt.name}: {corrupt.report_damage}",
+                remedy="Use another backup or copy",
             ).advising(way_out(Flag.SKIP_DAMAGED, Flag.ALLOW_GAPS))
         raise UsageError(
             f"{storage.url}: cannot restore backup {chain[-1].name} completely: "
@@ -264,8 +264,9 @@ def _select_tables(
     reader, lost = (None, []) if salvage is None else salvage.schema_reader()
     if reader is not None and lost and not reader.tables():
         raise DamagedBackupError(
-            "--filter: cannot select tables, because TiDB's schemas are lost "
-            f"({lost[0].reason}) and backupmeta has none; omit --filter"
+            f"--filter: cannot select tables, because TiDB's schemas are lost ({lost[0].reason}) "
+            "and backupmeta has none",
+            remedy="omit --filter",
         ).advising(to_export(Flag.SKIP_DAMAGED, tables=None, partition=None))
     return *_keys_of_tables(storage, request, loaded if reader is None else reader.chain), lost
 

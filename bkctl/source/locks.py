@@ -23,11 +23,11 @@ from msgspec.structs import replace
 from bkctl.clients.health.outage import Outage, fetch_outage
 from bkctl.errors import BkctlError, ClusterError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
+from bkctl.mvcc.format.lock import EARLIER_END_TS
 from bkctl.process import idle
 from bkctl.process.deadline import ELECTION_SECONDS
 from bkctl.regions.plan import BackupRange
-from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.source.results import LOCKED, Asking, RangeFailure, RunResult
 from bkctl.user_data import private_key
 from bkctl.verdict.notice import Notify, routine
 
@@ -40,7 +40,7 @@ _APPLY_SECONDS = 60.0
 _LONGEST_PAUSE = 5.0
 _POLL_SECONDS = 0.2
 _PD_SECONDS = ELECTION_SECONDS
-STOP_REMEDY = "; if the cluster is down, stop TiKV on all stores, and run the command again"
+STOP_REMEDY = "if the cluster is down, stop TiKV on all stores, and run the command again"
 WITHOUT_PD = "if the whole cluster is down, run the command again, with no --pd"
 """The remedy if the stores are stopped and PD does not answer; --topology then goes without PD."""
 _NOT_APPLIED = "; the cluster has resolved the lock, but this store has not applied that yet"
@@ -235,8 +235,8 @@ def end_locks(
 
 
 def _mark_not_yet_applied(failure: RangeFailure) -> RangeFailure:
-    message = failure.message.removesuffix(_NOT_APPLIED).removesuffix(LOCK_REMEDY)
-    return replace(failure, message=message + _NOT_APPLIED, is_held=False)
+    message = (failure.problem or failure.message) + _NOT_APPLIED
+    return replace(failure, message=message, is_held=False, asking=Asking.ANSWERED)
 
 
 class AskCluster(Struct, frozen=True):
@@ -293,7 +293,9 @@ class AskCluster(Struct, frozen=True):
             f"{private_key(stays.primary)}, start_ts {stays.start_ts}; {stays.why}; a longer "
             f"--wait-locks waits for the transaction; {EARLIER_END_TS}"
         )
-        return replace(failure, message=message, is_held=True)
+        return replace(
+            failure, message=message, problem=message, is_held=True, asking=Asking.ANSWERED
+        )
 
     @contextlib.contextmanager
     def _resolver(self) -> Iterator[LockResolver]:
@@ -308,7 +310,8 @@ class AskCluster(Struct, frozen=True):
             if pd.cluster_id != self.cluster_id:
                 raise ClusterError(
                     f"--pd {self.cluster.pd} belongs to cluster {pd.cluster_id}, but the store "
-                    f"belongs to cluster {self.cluster_id}; specify the PD of the store's cluster"
+                    f"belongs to cluster {self.cluster_id}",
+                    remedy="specify the PD of the store's cluster",
                 )
             stores = StoreClient(pd, self.api_version)
             yield LockResolver(stores, self.cluster.bypassed_at(self.end_ts))
@@ -319,6 +322,6 @@ def _user_keys(failure: RangeFailure) -> KeyRange:
 
 
 def _with_cluster_error(failure: RangeFailure, error: BkctlError) -> RangeFailure:
-    message = failure.message.removesuffix(LOCK_REMEDY)
-    message += f"; the cluster did not resolve the lock: {error}{STOP_REMEDY}"
-    return replace(failure, message=message, is_held=False)
+    problem = f"{failure.problem or failure.message}; the cluster did not resolve the lock: {error}"
+    message = f"{problem}; {STOP_REMEDY}"
+    return replace(failure, message=message, problem=problem, is_held=False, asking=Asking.FAILED)

@@ -15,7 +15,7 @@ from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, is_in_future
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
-from bkctl.repository.backup_dir.report import LATER_COMMITS, RangeError, Report
+from bkctl.repository.backup_dir.report import NoteKind, RangeError, Report
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes, unmapped_minority
 from bkctl.source.results import RunResult
@@ -29,14 +29,11 @@ if TYPE_CHECKING:
 _ELSEWHERE = ("leader is on store", "applying", "unavailable", "witness")
 
 CLOCK_IS_BEHIND = (
-    "the store has writes that are later than this machine's current time, so one of the clocks "
-    "is wrong; GC may have removed versions that the backup needs, so it has no recovery point. "
-    "Correct the clock, or specify --pd or --gc-safe-point"
+    f"{NoteKind.LATER_WRITES}, so one of the clocks is wrong; GC may have removed versions that "
+    "the backup needs, so it has no recovery point. Correct the clock, or specify --pd or "
+    "--gc-safe-point"
 )
-_ENDS_IN_FUTURE = (
-    "TiKV is running and the end timestamp has not been reached, so the backup lacks the commits "
-    "between now and then"
-)
+_ENDS_IN_FUTURE = f"{NoteKind.FUTURE_END}, so the backup lacks the commits between now and then"
 
 
 class ScanOutcome(Struct, frozen=True, kw_only=True):
@@ -102,7 +99,7 @@ def later_commit_notes(reading: Reading, result: RunResult) -> list[str]:
     if not (end_ts := end_after_later_commits(reading, result)):
         return []
     return [
-        f"{LATER_COMMITS}{format_ts(result.newest_ts)}, which is ahead of this "
+        f"{NoteKind.LATER_COMMITS}{format_ts(result.newest_ts)}, which is ahead of this "
         f"machine's clock, and the backup lacks those after {format_ts(reading.scope.end_ts)}. To "
         f"save them, take another backup with --end-ts {end_ts}"
     ]
@@ -125,8 +122,8 @@ def exit_code_of_published(report: Report, *, ends_by_clock: bool) -> int:
     `ends_by_clock` says that the end timestamp is relative to the clock, and not one that the user
     has specified. A slow clock then costs the backup commits that the user expects in it.
     """
-    has_slow_clock = bool(report.later_commits) or CLOCK_IS_BEHIND in report.notes
-    lacks_commits = has_slow_clock if ends_by_clock else _ENDS_IN_FUTURE in report.notes
+    by_clock = NoteKind.LATER_COMMITS, NoteKind.LATER_WRITES
+    lacks_commits = any(map(report.noted, by_clock if ends_by_clock else [NoteKind.FUTURE_END]))
     return finished_code(
         is_partial=report.is_damaged or lacks_commits,
         has_minority=bool(report.minority),

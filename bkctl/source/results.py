@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
@@ -28,6 +29,14 @@ LOCKED = "key_is_locked"
 """The kind of failure of a range that a transaction lock blocks."""
 
 
+class Asking(Enum):
+    """How far the cluster has been asked about a lock."""
+
+    NOT_ASKED = auto()
+    FAILED = auto()
+    ANSWERED = auto()
+
+
 class RangeFailure(Struct, frozen=True):
     """A key range that could not be backed up, and the error that caused it.
 
@@ -38,6 +47,8 @@ class RangeFailure(Struct, frozen=True):
     - `is_host_lost`: whether the store's host is gone, so that other replicas must be read.
     - `error`: the error's class, if it is known.
     - `columns`: those of a TooNarrowColumnError.
+    - `problem`: `message` without its remedy, or "" if a worker has not raised it.
+    - `asking`: what has come of asking the cluster to resolve the lock.
     """
 
     backup_range: BackupRange
@@ -49,6 +60,8 @@ class RangeFailure(Struct, frozen=True):
     is_host_lost: bool = False
     error: type[BkctlError] = BkctlError
     columns: Columns = ()
+    problem: str = ""
+    asking: Asking = Asking.NOT_ASKED
 
     @property
     def host_error(self) -> type[BkctlError] | None:

@@ -19,7 +19,7 @@ from bkctl.sst.format.corruption import located
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.sst.format.footer import FOOTER_SIZE, parse_footer
 from bkctl.store.datadir.column_families import require_families
-from bkctl.store.datadir.damage import REBUILD_OPTIONS
+from bkctl.store.datadir.damage import REBUILD_OPTIONS, WITH_NEWEST_MANIFEST
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.layout import StoreLayout, locate
 from bkctl.store.datadir.log_cache import LogCache
@@ -545,8 +545,10 @@ def _advising(layout: StoreLayout, options: SourceOptions) -> Iterator[None]:
         if named is None or options.salvages:
             raise
         if named.group(1) == "CURRENT":
-            raise type(e)(f"{e}; use --skip-damaged to read the newest valid MANIFEST") from None
-        raise type(e)(f"{e}; to read the store without this file, use {REBUILD_OPTIONS}") from None
+            raise e.advising(WITH_NEWEST_MANIFEST) from None
+        raise type(e)(
+            str(e), remedy=f"to read the store without this file, use {REBUILD_OPTIONS}"
+        ) from None
 
 
 def _close_dictionaries(layout: StoreLayout) -> None:

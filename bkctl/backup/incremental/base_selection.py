@@ -22,7 +22,6 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
-from bkctl.repository.catalog.chain import MAY_BE_WRONG
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.restore_checks import RestoreChecks
@@ -95,14 +94,14 @@ def find_base(
         base = _first_of_chain(storage, catalog, [e for e in related if e.is_whole], subject)
         return _with_warnings(base, *catalog.access_warnings, *warnings)
     checks = RestoreChecks(storage, catalog)
-    candidates, problem = _intact_candidates(checks, same_data)
+    candidates, problem, is_doubted = _intact_candidates(checks, same_data)
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
     base = BaseBackup(0, "", f"a full backup, because {problem}")
     if candidates:
         base = _choose_base(checks, subject, candidates, end_ts, full_every, nothing)
     warnings = *catalog.access_warnings_beside(problem), *warnings
-    return _with_warnings(base, *warnings, *_damage_warning(problem, base))
+    return _with_warnings(base, *warnings, *_damage_warning(problem, base, is_doubted))
 
 
 def key_warnings_of_full(
@@ -158,19 +157,20 @@ def _with_warnings(base: BaseBackup, *warnings: str) -> BaseBackup:
     return structs.replace(base, warnings=(*base.warnings, *warnings))
 
 
-def _damage_warning(problem: str, base: BaseBackup) -> tuple[str, ...]:
+def _damage_warning(problem: str, base: BaseBackup, is_doubted: bool) -> tuple[str, ...]:
     action = f"continues from the earlier {base.name}" if base.name else "starts a new chain"
-    advice = "" if MAY_BE_WRONG in problem else "; check the storage and its cleanup rules"
+    advice = "" if is_doubted else "; check the storage and its cleanup rules"
     message = f"{problem}. This backup therefore {action}{advice}"
     return (message,) if problem else ()
 
 
 def _intact_candidates(
     checks: RestoreChecks, backups: list[BackupSummary]
-) -> tuple[list[BackupSummary], str]:
+) -> tuple[list[BackupSummary], str, bool]:
     """Return (the `backups` that are intact enough to be a base, a description of damage).
 
-    The description concerns the newest backup's chain, and is "" if that chain is intact.
+    The description concerns the newest backup's chain, and is "" if that chain is intact. A third
+    value says whether its data may be wrong, as opposed to corrupt or missing.
     """
     catalog = checks.catalog
     # A backup with an explicit time range may never have had a base.
@@ -179,11 +179,11 @@ def _intact_candidates(
     chain = list(catalog.chains.ancestry(newest))
     chains = checks.with_files(chain).chains
     if doubt := chains.doubt(newest):
-        return [], doubt
+        return [], doubt, True
     if problem := chains.problem(newest):
         backups = [e for e in backups if e in chain or e.facts.end_ts == newest.facts.end_ts]
     intact = (each for each in backups if each.is_whole and not chains.problem(each))
-    return [each for each in intact if not chains.doubt(each)], problem
+    return [each for each in intact if not chains.doubt(each)], problem, False
 
 
 def _load_intact(checks: RestoreChecks, backup: BackupSummary) -> BaseChain:

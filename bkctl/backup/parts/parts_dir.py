@@ -109,8 +109,8 @@ class PartsFolder:
         if state.store_id != store_id:
             raise CorruptionError(
                 f"{where}: the file contains the state of a different store, store "
-                f"{state.store_id}, although its name is that of store {store_id}; back up the "
-                "stores again with a different --name"
+                f"{state.store_id}, although its name is that of store {store_id}",
+                remedy="back up the stores again with a different --name",
             )
         self._read[store_id] = digest, state
         return state

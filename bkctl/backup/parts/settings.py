@@ -100,8 +100,8 @@ def read_settings(parts_folder: PartsFolder) -> PartSettings:
         return _parse(settings)
     except ValueError:
         raise CorruptionError(
-            f"{backup_dir.where}: the backup's settings (backup.lock) are corrupt; back up the "
-            "stores again with a different --name"
+            f"{backup_dir.where}: the backup's settings (backup.lock) are corrupt",
+            remedy="back up the stores again with a different --name",
         ) from None
 
 

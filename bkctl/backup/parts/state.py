@@ -173,8 +173,8 @@ def read_digest(stored: StoredObject, where: str) -> bytes:
     """Read the checksum line that identifies a state file; raise CorruptionError if truncated."""
     if stored.size < _DIGEST_SIZE:
         raise CorruptionError(
-            f"{where}: the store's state file for this --part backup is truncated; back up the "
-            "stores again with a different --name"
+            f"{where}: the store's state file for this --part backup is truncated",
+            remedy="back up the stores again with a different --name",
         )
     return stored.part(0, _DIGEST_SIZE).take(_DIGEST_SIZE)
 
@@ -189,21 +189,22 @@ def read_state(stored: StoredObject, where: str) -> PartState:
         body.skip(len(piece))
     if known != digest.hexdigest().encode() + b"\n":
         raise CorruptionError(
-            f"{where}: the state file is corrupt (its checksum is wrong); back up the stores "
-            "again with a different --name"
+            f"{where}: the state file is corrupt (its checksum is wrong)",
+            remedy="back up the stores again with a different --name",
         )
     body = stored.part(_DIGEST_SIZE, stored.size)
     document = read_struct(body, _StateDocument, where, stored.size, shape=_parse_peer_fields)
     if document.format not in (_FORMAT, _FORMAT_BY_PROOF):
         raise CorruptionError(
-            f"{where}: unknown state file format {document.format}; use a newer bkctl, because "
-            "this version cannot read the file that bkctl backup --part wrote for the store"
+            f"{where}: unknown state file format {document.format}",
+            remedy="use a newer bkctl, because this version cannot read the file that bkctl "
+            "backup --part wrote for the store",
         )
     if document.api_version not in API_NAMES:
         raise CorruptionError(
             f"{where}: unknown API version {document.api_version} in the state file; the file is "
-            "corrupt or was written by a newer bkctl; use the same bkctl on all hosts, and a "
-            "different --name"
+            "corrupt or was written by a newer bkctl",
+            remedy="use the same bkctl on all hosts, and a different --name",
         )
     regions = {region.region_id: region for region in document.regions}
     return PartState(

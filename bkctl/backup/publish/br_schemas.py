@@ -141,7 +141,9 @@ def with_schemas(
         notify(note)
         return meta, (note,)
     if required and described.tables is None:
-        raise CorruptionError("the backup contains no TiDB schemas; run it again without --schemas")
+        raise CorruptionError(
+            "the backup contains no TiDB schemas", remedy="run it again without --schemas"
+        )
     return described, (*_notes(described, missing, wanted), *table_notes)
 
 

@@ -110,7 +110,9 @@ class Hosts(Struct, frozen=True):
         return [
             replace(found[store.path], options=store)
             if store.path in found
-            else StoreCheck(store, 0, False, error=f"{store.path}: {_UNREACHABLE}")
+            else StoreCheck(
+                store, 0, False, error=f"{store.path}: {_UNREACHABLE}", is_reachable=False
+            )
             for store in stores
         ]
 
@@ -146,7 +148,7 @@ class Hosts(Struct, frozen=True):
         topology = self.cluster.topology
         instances = (each.address for host in topology.hosts for each in host.instances)
         pairs = zip(instances, checks, strict=True)
-        up = [address for address, check in pairs if not check.error.endswith(_UNREACHABLE)]
+        up = [address for address, check in pairs if check.is_reachable]
         return topology.stop_command(
             up if self.options.exclude_host or len(up) < len(checks) else ()
         )

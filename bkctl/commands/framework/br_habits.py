@@ -52,17 +52,18 @@ _OPTIONS = {
 _READERS = frozenset({"backup", "restore"})
 
 
-def with_br_hint(message: str, words: Sequence[str], option: str = "") -> str:
-    """Add what to type instead to a usage error. `option` is the one that was not understood."""
+def with_br_hint(message: str, words: Sequence[str], option: str = "", missing: str = "") -> str:
+    """Add what to type instead to a usage error.
+
+    `option` is the one that was not understood, and `missing` the name of a MissingInputError.
+    """
     command, form = (*words, "", "")[:2]
     hints = []
     if message.startswith("No such command") and command in _COMMANDS:
         message, hints = f"No such command {command!a}", [_COMMANDS[command]]
     is_unknown = message.startswith("No such option")
     # The word can also be the name of a store's directory, or of a backup.
-    is_no_name = (
-        not os.path.exists(form) if command == "backup" else f"no backup {form!a}" in message
-    )
+    is_no_name = not os.path.exists(form) if command == "backup" else missing == form
     if (command, form) in _FORMS and (is_unknown or is_no_name):
         hints.append(f"Instead of br {command} {form}, run {_FORMS[command, form]}")
     if is_unknown and option in _OPTIONS and (command in _READERS or option[1] != "-"):
@@ -71,15 +72,14 @@ def with_br_hint(message: str, words: Sequence[str], option: str = "") -> str:
         hints.append("For a dry run, use bkctl ranges with the same stores and time range")
     if command == "verify" and is_unknown and option == "--db":
         message, hints = "verify has no --db", ["Name each store with --against DIR"]
-    if command == "backup" and not hints and (name := _missing_name(message, words)):
+    if command == "backup" and not hints and (name := _cluster_name(missing, words)):
         hints.append(f"If {name} is a TiUP cluster, run bkctl backup --topology {name}")
     return ". ".join([message.rstrip("."), *hints]) if hints else message
 
 
-def _missing_name(message: str, words: Sequence[str]) -> str:
+def _cluster_name(missing: str, words: Sequence[str]) -> str:
     """Return the argument that is no directory, if it could be the name of a cluster."""
-    if found := re.match(r"(.+): no such directory", message):
-        name = found[1] if found[1] in words and "--db" not in words else ""
-    else:
-        name = "".join(words[1:2]) if message.startswith("--storage is missing") else ""
+    name = missing if missing in words and "--db" not in words else ""
+    if missing == "--storage":
+        name = "".join(words[1:2])
     return name if re.fullmatch(r"\w[\w.-]*", name) and not os.path.exists(name) else ""

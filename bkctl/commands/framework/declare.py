@@ -24,7 +24,7 @@ from bkctl.codec.tso import (
 )
 from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.parsing.sizes_durations import rate
-from bkctl.errors import UsageError
+from bkctl.errors import MissingInputError, UsageError
 from bkctl.ui.terminal import log, quiet
 from bkctl.verdict.notice import Message
 
@@ -184,10 +184,10 @@ def required[T](name: str, value: T | None) -> T:
     """Return the value of the required option `name`, or raise UsageError if it is not set."""
     if value is None:
         example = f" ({_EXAMPLES[name]})" if name in _EXAMPLES else ""
-        raise UsageError(
+        raise MissingInputError(
             f"{name} is missing; specify it{example}, or set {env_name(name)} in the environment "
             f"or {name.lstrip('-')} in bkctl.toml"
-        )
+        ).named(name)
     return value
 
 

@@ -370,7 +370,7 @@ def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
         reload_tables(sql, plan)
     except SqlError as e:
         raise ClusterError(
-            f"{e}; the undo is incomplete. Repeat the command to revert the remaining rows"
+            f"{e}; the undo is incomplete", remedy="Repeat the command to revert the remaining rows"
         ) from None
     except KeyboardInterrupt:
         log.warning("note", "the undo is incomplete; repeat the command to revert the other rows")

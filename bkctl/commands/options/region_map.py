@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from bkctl.commands.framework.declare import option
-from bkctl.errors import RegionMapError, UsageError
+from bkctl.errors import RegionBoundsError, RegionMapError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.raft.regions import RegionRecordSource
@@ -41,16 +41,12 @@ StoreId = Annotated[
 def naming_region_map(choice: str) -> Iterator[None]:
     """Make a RegionMapError from the `with` block say where the list of Regions came from.
 
-    `choice` is the value of --region-map. For example, with `regions.json`, the message "region
-    map: ..." becomes "regions.json: ...".
+    `choice` is the value of --region-map.
     """
     try:
         yield
-    except RegionMapError as e:
-        text = str(e)
-        if text.startswith("region map:"):
-            text = f"{choice}{text.removeprefix('region map')}"
-        raise RegionMapError(text) from None
+    except RegionBoundsError as e:
+        raise RegionMapError(f"{choice}: {e}") from None
 
 
 def region_map_loader(

@@ -21,12 +21,9 @@ def naming_commands(ctx: Any) -> Iterator[None]:
     try:
         yield
     except BkctlError as e:
-        steps = [
-            f"{each.purpose}, run: {command}"
-            for each in advice_of(e)
-            if (command := advised_command(ctx, each))
-        ]
-        if steps:
+        commands = [(each, advised_command(ctx, each)) for each in advice_of(e)]
+        e.advice = tuple(each for each, command in commands if command)
+        if steps := [f"{each.purpose}, run: {command}" for each, command in commands if command]:
             # A full stop would become part of the command.
             e.args = (f"{str(e).rstrip('.')}. {' ; '.join(steps)}",)
         raise

@@ -6,7 +6,6 @@ reads a store or a backup. The error's class and the command's input select the 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 
 from typer.main import get_current_context  # type: ignore[attr-defined]
@@ -27,17 +26,9 @@ CORRUPT_LOG = "Run bkctl verify with the same --log and --storage to see what is
 CORRUPT_DATA = "Use another replica or another backup of this data"
 LOST_WORKER = "Check that the host has free memory (dmesg lists killed processes), and try again"
 CLUSTER_FAILURE = "Check the status and logs of PD, TiKV and TiDB, and try again"
-NO_SALVAGE = "This command has no --skip-damaged; bkctl backup and bkctl export have it"
 
-_SALVAGE_ADVICE = re.compile(r"(?:add|pass|use) --skip-damaged")
 _READS_STORES = frozenset({"backup", "ranges", "regions"})
 _STORE_OPTIONS = ("db", "more", "against", "topology")
-_ADVICE = re.compile(
-    r"(?:[;.]|, or|, so) (?:add|back up|check|choose|continue|correct|find|free|omit|pass|remove"
-    r"|repeat|restore|run|set|specify|stop|supply|take|try|use) |; to \w+ ",
-    re.IGNORECASE,
-)
-"""Matches the start of a clause that tells the user what to do."""
 
 PARAMS = "bkctl.params"
 """The key in Typer's `Context.meta` of the running command's option values."""
@@ -48,16 +39,12 @@ def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -
 
     The advice depends on the failed `command` and its parsed options, `params`.
     """
-    message, remedies = str(error), []
-    if error.advice:
-        return message
-    if _SALVAGE_ADVICE.search(message) and "skip_damaged" not in params:
-        remedies.append(NO_SALVAGE)
-    if _is_about_a_store(error, command, params):
-        remedies.append(doctor_advice(params))
-    elif not remedies and not _ADVICE.search(message):
-        remedies += filter(None, [_general_remedy(error, command, params)])
-    return ". ".join([message.rstrip("."), *remedies]) if remedies else message
+    remedy = doctor_advice(params) if _is_about_a_store(error, command, params) else ""
+    if error.advice:  # A full stop would become part of the last command.
+        return " ; ".join(filter(None, (str(error), remedy)))
+    if not (remedy or error.remedy):
+        remedy = _general_remedy(error, command, params)
+    return f"{str(error).rstrip('.')}. {remedy}" if remedy else str(error)
 
 
 def _is_about_a_store(error: BkctlError, command: str, params: Mapping[str, object]) -> bool:

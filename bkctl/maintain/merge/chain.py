@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.backup.publish.br_schemas import is_for_tables
-from bkctl.errors import CorruptionError, UsageError
+from bkctl.errors import Advice, CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.maintain.fetch.download import plan_parts
 from bkctl.maintain.merge.plan import LayeredFile, plan_ranges
@@ -42,7 +42,7 @@ from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.user_data import unmarked
 from bkctl.verdict.decision import Verdict
-from bkctl.verdict.kinds import Level
+from bkctl.verdict.kinds import Flag, Level
 from bkctl.verdict.notice import Message, Notice
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
@@ -175,8 +175,8 @@ def read_chain(
     if holes and not allow_gaps:
         raise UsageError(
             f"{storage.url}: cannot merge the chain into a complete full backup: {holes[0]}. Take "
-            "a full backup instead, or add --allow-gaps to merge without those keys"
-        )
+            "a full backup instead"
+        ).advising(Advice("To merge without those keys", {Flag.ALLOW_GAPS: True}))
     last = links[-1].meta
     plain = has_plain_keys(last.is_raw_kv, last.api_version)
     files = list(_layered(links, coverage.usable, is_raw=plain))

@@ -26,7 +26,7 @@ EARLIER_END_TS = (
 )
 """The last resort against a blocking transaction lock, with its cost."""
 LOCK_REMEDY = (
-    "; if the cluster serves requests, pass --pd to have it resolve the lock; otherwise stop TiKV "
+    "if the cluster serves requests, pass --pd to have it resolve the lock; otherwise stop TiKV "
     "on all stores, read all of them with --resolve-locks, and add --skip-damaged to give up only "
     f"the locked keys; {EARLIER_END_TS}"
 )

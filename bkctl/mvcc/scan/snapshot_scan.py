@@ -237,7 +237,8 @@ def _locked_error(raw_key: bytes, lock: Lock, decider: Decider | None) -> Blocke
     why = "add --resolve-locks" if decider is None else decider.why_undecided(lock)
     error = BlockedError(
         f"key is locked: key {private_key(raw_key)}, primary {private_key(lock.primary)}, "
-        f"start_ts {lock.start_ts}, ttl {lock.ttl} ms; {why}{LOCK_REMEDY}"
+        f"start_ts {lock.start_ts}, ttl {lock.ttl} ms; {why}",
+        remedy=LOCK_REMEDY,
     )
     error.raw_key, error.lock = raw_key, BlockingLock(raw_key, lock.primary, lock.start_ts)
     return error

@@ -384,13 +384,13 @@ class Applier:
             region_id = replica.region.id
             if self._log.is_removed(region_id):
                 raise CorruptionError(
-                    f"[region {region_id}] cannot apply a Region merge: {LOST_REMOVAL}; back up "
-                    "another replica"
+                    f"[region {region_id}] cannot apply a Region merge: {LOST_REMOVAL}",
+                    remedy="back up another replica",
                 )
             raise CorruptionError(
                 f"[region {region_id}] cannot apply a Region merge: entries up to {merge.commit} "
-                f"are committed, but the Raft log is missing those from {replica.applied + 1} on; "
-                "back up another replica"
+                f"are committed, but the Raft log is missing those from {replica.applied + 1} on",
+                remedy="back up another replica",
             )
 
     def _check_agreed(

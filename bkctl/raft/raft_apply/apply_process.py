@@ -444,8 +444,9 @@ def _restored_ident(kv: KvStore, request: ReadLog) -> StoreIdent:
         candidates = ", ".join(map(str, sorted(found)[:8])) or "none"
         raise CorruptionError(
             f"{request.source}: cannot determine the store ID, because its record was in a "
-            "corrupt file; specify it with --store-id (candidates from the store's Regions: "
-            f"{candidates})"
+            "corrupt file",
+            remedy=f"specify it with --store-id (candidates from the store's Regions: "
+            f"{candidates})",
         )
     record = raft_serverpb_pb2.StoreIdent(store_id=store_id)
     kv.put("default", IDENT_KEY, record.SerializeToString())
@@ -460,8 +461,8 @@ def _check_same_store(log: RaftLog, own: StoreIdent, source: Path) -> None:
     if (other.cluster_id, other.store_id) != (own.cluster_id, own.store_id):
         raise CorruptionError(
             f"{log.path}: the Raft log belongs to store {other.store_id} of cluster "
-            f"{other.cluster_id}, but {source} is store {own.store_id} of cluster "
-            f"{own.cluster_id}; specify this store's own Raft log with --raft-dir"
+            f"{other.cluster_id}, but {source} is store {own.store_id} of cluster {own.cluster_id}",
+            remedy="specify this store's own Raft log with --raft-dir",
         )
 
 

@@ -114,5 +114,6 @@ def _inconsistency_error(
 ) -> CorruptionError:
     return CorruptionError(
         f"[region {region_id}] {index_mismatch}, may lose data: {cause} (TiKV would refuse to "
-        "start); back up another replica, or save what is left with --skip-damaged"
+        "start)",
+        remedy="back up another replica, or save what is left with --skip-damaged",
     )

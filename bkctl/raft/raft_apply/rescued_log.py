@@ -66,7 +66,7 @@ class LogDoubts:
             try:
                 return find_log_position(replica, log)
             except CorruptionError as e:
-                self._inconsistent[region_id] = str(e).partition("; back up another")[0]
+                self._inconsistent[region_id] = e.problem
         state, commit, end = log.raft_local_state(region_id), applied, applied
         if state is not None and log.term_of(region_id, applied + 1) is not None:
             last = log.last_index(region_id) or applied

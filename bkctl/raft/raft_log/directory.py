@@ -42,7 +42,8 @@ class LogFiles:
                 return
         raise SourceError(
             f"{folders[0]}: the store changed the Raft log's files {_ATTEMPTS} times while bkctl "
-            "opened them; try again when the store is less busy"
+            "opened them",
+            remedy="try again when the store is less busy",
         )
 
     def __enter__(self) -> LogFiles:
@@ -76,7 +77,8 @@ class LogFiles:
         if not any(file_id.queue is Queue.APPEND for file_id in names):
             raise CorruptionError(
                 f"{self._folders[0]}: the directory has no *.raftlog file, so the store's Raft "
-                "log is missing; specify its directory with --raft-dir"
+                "log is missing",
+                remedy="specify its directory with --raft-dir",
             )
         allow_descriptors(len(names), self._folders[0], "Raft log files")
         opened: list[LogFile] = []

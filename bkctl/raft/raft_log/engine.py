@@ -208,7 +208,8 @@ class PinnedRaftEngine:
             self.renew()
         raise SourceError(
             f"{self._folders[0]}: the store overwrote its Raft log {_ATTEMPTS} times while bkctl "
-            "read it; try again when the store is less busy"
+            "read it",
+            remedy="try again when the store is less busy",
         )
 
     def cache_entry(self, label: bytes = b"") -> CacheEntry | None:

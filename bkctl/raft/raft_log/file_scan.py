@@ -299,9 +299,9 @@ class Walk:
         if next_batch_offset is None:
             return CorruptionError(corruption_message)
         return CorruptionError(
-            f"{corruption_message}, and valid log batches follow (at {next_batch_offset}); "
-            "use --recovery point-in-time to keep only the data before the corruption, "
-            "as TiKV would"
+            f"{corruption_message}, and valid log batches follow (at {next_batch_offset})",
+            remedy="use --recovery point-in-time to keep only the data before the corruption, as "
+            "TiKV would",
         )
 
 

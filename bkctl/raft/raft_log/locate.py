@@ -62,8 +62,9 @@ def find_raft_log(
         if source not in (engine, rocks):
             raise SourceError(
                 f"{data_dir}: the store has two Raft logs, {engine} and {rocks}, and no {_MARKER} "
-                "file that says which is current; specify the one that TiKV uses with --raft-dir "
-                "(if TiKV 5 stopped while it switched engines, the one that it used before)"
+                "file that says which is current",
+                remedy="specify the one that TiKV uses with --raft-dir (if TiKV 5 stopped while "
+                "it switched engines, the one that it used before)",
             )
         engine, rocks = (engine, None) if source == engine else (None, rocks)
     if engine is not None:
@@ -89,8 +90,8 @@ def raft_log_at(
     if _has_rocksdb(folder):
         return RocksPlace(folder, None)
     raise SourceError(
-        f"{folder}: the directory contains no Raft log (*.raftlog files or a RocksDB); check "
-        "--raft-dir, which must be the store's raft-engine/ or raft/ directory"
+        f"{folder}: the directory contains no Raft log (*.raftlog files or a RocksDB)",
+        remedy="check --raft-dir, which must be the store's raft-engine/ or raft/ directory",
     )
 
 

@@ -211,6 +211,7 @@ def _parse_command(entry: eraftpb_pb2.Entry) -> Command | None:
     elif data[0] == _SIMPLE_WRITE:
         raise CorruptionError(
             "the Raft log entry uses the write format of partitioned-raft-kv, which is not "
-            "supported; back up this cluster with br"
+            "supported",
+            remedy="back up this cluster with br",
         )
     return parse(Command, data)

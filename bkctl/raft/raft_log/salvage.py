@@ -80,7 +80,7 @@ def _salvage_engine(
         try:
             return SalvagedLog(pinned.read(keep_from, rescues=True))
         except (CorruptionError, UnsupportedLogError) as e:
-            damage = str(e).partition("; use ")[0]
+            damage = e.problem
         kept = _salvage_around_gaps(pinned, keep_from, path, damage)
         if entry is not None:
             entry.save(kept)

@@ -17,8 +17,9 @@ class UnsupportedLogError(SourceError):
     def at(self, where: object) -> UnsupportedLogError:
         """Return the error with its location `where` and the remedy added to the message."""
         return UnsupportedLogError(
-            f"{where}: {self}; use a bkctl release that supports this version of TiKV, or read "
-            "only the KV store with --raft-log ignore"
+            f"{where}: {self}",
+            remedy="use a bkctl release that supports this version of TiKV, or read only the KV "
+            "store with --raft-log ignore",
         )
 
 

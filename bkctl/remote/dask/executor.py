@@ -360,7 +360,8 @@ class DaskExecutor:
         if self._scheduler.is_lost:
             raise WorkerDiedError(
                 f"the connection to the Dask scheduler {self._scheduler.address} broke; the "
-                "backup is not published. Run it again with --resume to keep the finished ranges"
+                "backup is not published",
+                remedy="Run it again with --resume to keep the finished ranges",
             )
         now, present = time.monotonic(), self._scheduler.present
         if self._stopped_at is not None and now - self._stopped_at > _STOPPING_SECONDS:

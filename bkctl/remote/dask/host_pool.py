@@ -304,7 +304,7 @@ class HostPool:
 
     def _receive(self, seconds: float) -> list[PoolEvent]:
         if self._scheduler.is_lost:
-            raise WorkerDiedError("the connection to the hosts' workers broke; try again")
+            raise WorkerDiedError("the connection to the hosts' workers broke", remedy="try again")
         events: list[PoolEvent] = []
 
         def lose(agent: RemoteAgent, why: str) -> None:
@@ -336,7 +336,7 @@ class HostPool:
 
     def _require_hosts(self) -> None:
         if not self._agents:
-            raise WorkerDiedError("the workers of all hosts were lost; check the hosts")
+            raise WorkerDiedError("the workers of all hosts were lost", remedy="check the hosts")
 
 
 class _Check(Struct, frozen=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from bkctl.errors import AccessError, CorruptionError, SourceError
+from bkctl.errors import AccessError, CorruptionError, SourceError, problem_of
 from bkctl.process.threads import Threads
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import Inspection, LeftOut, SalvagedStores, UnelectableError
@@ -89,7 +89,7 @@ class RemoteSalvager:
 
     def open_alone(self, number: int, why: Exception) -> OpenStore:
         try:
-            own = self._opener.open_alone(self._stores[number], self._options, str(why))
+            own = self._opener.open_alone(self._stores[number], self._options, problem_of(why))
         except StoreFailedError as e:
             if isinstance(e.cause, (CorruptionError, SourceError)):
                 raise e.cause from None

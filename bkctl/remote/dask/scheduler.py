@@ -112,8 +112,8 @@ class Scheduler:
             found = self._client.scheduler_info(n_workers=-1)["workers"]
         except Exception as e:  # noqa: BLE001
             raise WorkerDiedError(
-                f"the Dask scheduler {self.address} does not answer ({type(e).__name__}); check "
-                "that it is running"
+                f"the Dask scheduler {self.address} does not answer ({type(e).__name__})",
+                remedy="check that it is running",
             ) from None
         workers = []
         for address, info in found.items():
@@ -208,8 +208,8 @@ class Scheduler:
     def _lost(self, worker: str, why: str) -> BkctlError:
         if self.is_lost:
             return WorkerDiedError(
-                f"the connection to the Dask scheduler {self.address} broke; check that the "
-                "scheduler is running"
+                f"the connection to the Dask scheduler {self.address} broke",
+                remedy="check that the scheduler is running",
             )
         return WorkerLostError(f"Dask worker {worker} was lost ({why})")
 

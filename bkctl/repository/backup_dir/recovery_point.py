@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import IN_FLIGHT, compose, is_in_future
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.repository.backup_dir.report import NoteKind
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 
 if TYPE_CHECKING:
@@ -119,15 +120,11 @@ def infer_recovery_point(report: Report | None, end_ts: int, *, is_own: bool = T
     """
     if report is None:
         return 0 if is_own else end_ts
-    if report.minority or report.is_damaged or any(map(_reports_unread_raft_log, report.notes)):
+    if report.minority or report.is_damaged or report.noted(NoteKind.UNREAD_RAFT_LOG):
         return 0
     if report.started_at and is_in_future(end_ts, report.started_at):
         return max(0, compose(max(0, int(report.started_at * 1000))) - IN_FLIGHT)
     return end_ts
-
-
-def _reports_unread_raft_log(note: str) -> bool:
-    return note.startswith("the raft log was not read")
 
 
 def _disjoint(parts: list[tuple[int, KeySet]]) -> list[tuple[int, KeySet]]:

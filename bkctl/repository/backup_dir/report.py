@@ -74,6 +74,7 @@ the report is stored.
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Annotated, Any
 
 from msgspec import Meta, Struct, structs
@@ -103,10 +104,18 @@ from bkctl.store.format.version_state import Lineage
 
 MODES = frozenset({"txn", "raw"})
 
-LATER_WRITES = "the store has writes that are later than this machine's current time"
-"""The stored beginning of the note that a slow clock has let GC pass the end unnoticed."""
-LATER_COMMITS = "the stores have commits up to "
-"""The stored beginning of the note that a slow clock has left commits out."""
+
+class NoteKind(StrEnum):
+    """The notes of a report that decide something, each by the beginning that identifies it.
+
+    Every release has stored these beginnings, so they are part of the format.
+    """
+
+    LATER_WRITES = "the store has writes that are later than this machine's current time"
+    LATER_COMMITS = "the stores have commits up to "
+    FUTURE_END = "TiKV is running and the end timestamp has not been reached"
+    UNREAD_RAFT_LOG = "the raft log was not read"
+
 
 _CRC_DIGITS = 16
 _SHORT_LIST = 64 << 10
@@ -276,15 +285,14 @@ class Report(Struct, frozen=True):
         """A description of the wrong data that the backup is known to have, or ""."""
         return "" if self.confirmation is None else self.confirmation.difference
 
-    @property
-    def later_writes(self) -> str:
-        """The note that a slow clock has let GC pass the end unnoticed, or ""."""
-        return next((each for each in self.notes if each.startswith(LATER_WRITES)), "")
+    def noted(self, kind: NoteKind) -> str:
+        """Return the note of `kind`, or "" if the report has none."""
+        return next((each for each in self.notes if each.startswith(kind)), "")
 
     @property
     def later_commits(self) -> str:
         """The note that a slow clock has left the stores' last commits out, or ""."""
-        return next((each for each in self.notes if each.startswith(LATER_COMMITS)), "")
+        return self.noted(NoteKind.LATER_COMMITS)
 
     @property
     def is_damaged(self) -> bool:

@@ -205,7 +205,8 @@ class _Walk:
             )
         return CorruptionError(
             f"{self._source}: protobuf field {number} has the wrong type, so the metadata is "
-            "corrupt or encrypted; specify its key if it is encrypted, or use another copy"
+            "corrupt or encrypted",
+            remedy="specify its key if it is encrypted, or use another copy",
         )
 
     def _node(self, stored: StoredObject, start: int, end: int, where: str, depth: int) -> None:

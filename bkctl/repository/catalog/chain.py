@@ -23,6 +23,7 @@ from bkctl.errors import (
     BACKUP_ARGUMENT,
     Advice,
     DamagedBackupError,
+    MissingInputError,
     ReadError,
     StorageError,
     UsageError,
@@ -46,8 +47,6 @@ from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
     from bkctl.tidb.table_filter import TableFilter
-
-MAY_BE_WRONG = "may have wrong data"
 
 
 class ChainNode(Struct, frozen=True):
@@ -248,11 +247,11 @@ class Chains:
         A difference can come from any base backup, so it counts for all that share its full backup.
         """
         if unadopted := next((each for each in self.ancestry(backup) if each.is_unadopted), None):
-            return f"the chain of {backup.name} {MAY_BE_WRONG} ({unadopted.remark})"
+            return f"the chain of {backup.name} may have wrong data ({unadopted.remark})"
         if (found := self._doubted.get(self._roots.get(backup.name, ""))) is None:
             return ""
         why = found.difference or "a difference from TiKV's checksums was only partly examined"
-        return f"the chain of {found.name} {MAY_BE_WRONG} ({why})"
+        return f"the chain of {found.name} may have wrong data ({why})"
 
     def series(self, store_id: int | None = None) -> list[list[BackupSummary]]:
         """Group the published backups that cover the same data; each group is oldest first."""
@@ -330,7 +329,9 @@ class Chains:
         if backup is None:
             close = get_close_matches(name, self._by_name, 1)
             hint = f"did you mean {close[0]}?" if close else "run bkctl list to see the backups"
-            raise UsageError(f"{self._where}: there is no backup {name!a}; {hint}")
+            raise MissingInputError(f"{self._where}: there is no backup {name!a}; {hint}").named(
+                name
+            )
         return backup
 
     def find(self, name: str, *, store_id: int | None = None) -> BackupSummary:

@@ -194,8 +194,8 @@ class Catalog(Struct, frozen=True):
             if other.facts.published_as == name:
                 raise DamagedBackupError(
                     f"{self.url}: backup {name} was published as {published_as}, and the backup "
-                    f"that was published as {name} is now named {other.name}. Find out who has "
-                    "swapped them, and rename them back"
+                    f"that was published as {name} is now named {other.name}",
+                    remedy="Find out who has swapped them, and rename them back",
                 )
 
     def choice_warnings(

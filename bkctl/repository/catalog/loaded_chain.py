@@ -129,7 +129,8 @@ class LoadedChain:
             if each.is_plaintext and is_named and self.summary(base).facts.key_check:
                 raise DamagedBackupError(
                     f"backup {each.name} is not encrypted, although its base {base.name} is, so "
-                    f"bkctl has not written it. Find out who has; use {base.name} instead"
+                    "bkctl has not written it",
+                    remedy=f"Find out who has; use {base.name} instead",
                 )
         return tuple(
             f"backup {each.name} is not encrypted, although a key is specified, so anybody who "

@@ -91,14 +91,15 @@ def read_log_range(
         raise CorruptionError(
             f"{backup_dir.where}: the log backup has no checkpoint in {CHECKPOINT_FOLDER}, so it "
             "is not known to be complete up to any time; the file is lost, unless the task or a "
-            "copy has just begun. Try again later, or use another copy"
+            "copy has just begun",
+            remedy="Try again later, or use another copy",
         )
     end_ts = max([task_start_ts, *checkpoints])
     if start_ts > end_ts:
         raise CorruptionError(
-            f"{backup_dir.where}: br log truncate removed the log before "
-            f"{describe_ts(start_ts)}, which is after its checkpoint {describe_ts(end_ts)}, so it "
-            "covers no time. Use a full or incremental backup without --log"
+            f"{backup_dir.where}: br log truncate removed the log before {describe_ts(start_ts)}, "
+            f"which is after its checkpoint {describe_ts(end_ts)}, so it covers no time",
+            remedy="Use a full or incremental backup without --log",
         )
     return LogRange(start_ts, end_ts, is_truncated=start_ts > task_start_ts)
 

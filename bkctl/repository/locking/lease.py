@@ -37,7 +37,7 @@ from bkctl.storage.base import (
 )
 from bkctl.verdict.notice import Notify, routine
 
-ADVICE = "; try again when that run has ended"
+ADVICE = "try again when that run has ended"
 _MAX_LOCK_BYTES = 64 << 10
 _TRIES = 10
 
@@ -239,7 +239,7 @@ class RepositoryLock:
 
     def _locked(self, holder: Holder) -> RepositoryLockedError:
         error = RepositoryLockedError(
-            f"{self._storage.url}: {self.of.what} is in use by {holder.describe()}{ADVICE}"
+            f"{self._storage.url}: {self.of.what} is in use by {holder.describe()}", remedy=ADVICE
         )
         error.lock = self.of.name
         return error

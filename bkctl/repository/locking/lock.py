@@ -144,10 +144,7 @@ class LockAcquirer:
                     raise
                 if not has_notified:
                     self._notify(
-                        routine(
-                            f"{str(locked_error).removesuffix(ADVICE)}; waiting "
-                            f"{seconds_left:.0f} s at most"
-                        )
+                        routine(f"{locked_error.problem}; waiting {seconds_left:.0f} s at most")
                     )
                     has_notified = True
             # Add jitter, so that waiting runs do not retry at the same moment.
@@ -176,7 +173,8 @@ class LockAcquirer:
                 self._timing.sleep(self._timing.again * random.uniform(0.5, 1.5))
         raise RepositoryLockedError(
             f"{self._storage.url}: cannot lock {self._lock.of.what}: another run keeps trying to "
-            f"lock it at the same time{ADVICE}"
+            f"lock it at the same time",
+            remedy=ADVICE,
         )
 
     def _conflicting_locks(self) -> list[RepositoryLock]:

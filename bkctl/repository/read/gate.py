@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.keys import ALL_KEYS, KeySet
+from bkctl.repository.backup_dir.report import NoteKind
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
 from bkctl.repository.catalog.adoption import Adoptions, describe_unauthenticated
@@ -105,7 +106,10 @@ class ReadGate:
             chain = chain.without_newest()
         newest, report = chain.backups[-1], chain.backups[-1].report
         if report is not None:
-            notes = report.later_writes, "" if is_continued else report.later_commits
+            notes = (
+                report.noted(NoteKind.LATER_WRITES),
+                "" if is_continued else report.later_commits,
+            )
             values = ({"backup": newest.name, "note": each} for each in notes if each)
             self.verdict.admit(Notice(Kind.SLOW_CLOCK, each) for each in values)
         if report is not None and report.complete_through:

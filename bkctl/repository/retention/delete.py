@@ -179,7 +179,8 @@ def _decide(storage: Storage, backup: BackupSummary, why: str, now: float) -> Pr
         if is_store_backup_running(objects, now):
             raise RepositoryLockedError(
                 f"{storage.url}: cannot delete backup {backup.name}: one of its per-store backups "
-                "is running, or was a few minutes ago. Try again when that run has ended"
+                "is running, or was a few minutes ago",
+                remedy="Try again when that run has ended",
             )
     else:
         kind = classify_finished(backup)

@@ -118,7 +118,8 @@ class Space:
         if full := [each for each in ids if self._room(each) < size]:
             raise ClusterError(
                 "the restore has stopped to leave disk space for the application: "
-                f"{self._describe(full[0])}. {_REMEDY}"
+                f"{self._describe(full[0])}",
+                remedy=_REMEDY,
             )
         self._recent.append((time.monotonic(), Counter(dict.fromkeys(ids, size))))
         self._unreported += self._recent[-1][1]

@@ -111,7 +111,8 @@ class TableIds(Struct, frozen=True):
         if table_id_conflict := self._problem(pd, layout, lambda: ""):
             raise ClusterError(
                 "the cluster changed during the restore and must be re-created: "
-                f"{table_id_conflict}. Restore into a new cluster, and start TiDB only afterwards"
+                f"{table_id_conflict}",
+                remedy="Restore into a new cluster, and start TiDB only afterwards",
             )
 
     def _problem(self, pd: PdClient, layout: Layout, advise: Callable[[], str]) -> str:

@@ -438,8 +438,9 @@ class _OverwriteRun:
         self._scope.check(self._reader(ts))
         if left:
             raise ClusterError(
-                f"{left:,} keys still differ from the backup because other clients "
-                "wrote to them during the restore. Stop those writes, and run the command again"
+                f"{left:,} keys still differ from the backup because other clients wrote to them "
+                "during the restore",
+                remedy="Stop those writes, and run the command again",
             )
 
     @contextmanager

@@ -66,7 +66,8 @@ class OverwriteScope(Struct, frozen=True):
             if schema_change:
                 raise ClusterError(
                     f"table {private(table.full_name)} was changed during the restore: "
-                    f"{schema_change}; stop DDL on this table, and run the command again"
+                    f"{schema_change}",
+                    remedy="stop DDL on this table, and run the command again",
                 )
 
 

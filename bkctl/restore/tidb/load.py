@@ -96,8 +96,9 @@ class Inserter(Struct, frozen=True):
                 if pairs.pop(key, value) != value:
                     raise ClusterError(
                         f"another client has written key {private_key(key)} of table "
-                        f"{private(table)}, which the backup has too. Stop its writes, save the "
-                        "rows that you need, and drop the unfinished table"
+                        f"{private(table)}, which the backup has too",
+                        remedy="Stop its writes, save the rows that you need, and drop the "
+                        "unfinished table",
                     )
             if pairs:
                 transaction = Transaction(self.stores, ts, list(pairs.items()), self.jobs)

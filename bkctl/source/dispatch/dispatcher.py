@@ -258,6 +258,7 @@ class BackupRun:
                 range_event.lock,
                 error=range_event.error,
                 columns=range_event.columns,
+                problem=range_event.problem,
             )
         elif isinstance(range_event, StorageUsed):
             self._listener.storage_used(range_event.counts)
@@ -317,6 +318,7 @@ class BackupRun:
         is_host_lost: bool = False,
         error: type[BkctlError] = BkctlError,
         columns: Columns = (),
+        problem: str = "",
     ) -> None:
         failed = self._open.pop(number).backup_range
         members = members_of(failed)
@@ -354,6 +356,7 @@ class BackupRun:
                     is_host_lost=is_host_lost,
                     error=error,
                     columns=columns,
+                    problem=problem,
                 )
             )
             self._listener.range_failed(worker, backup_range, kind, message)

@@ -19,7 +19,9 @@ class LostReaders:
     def allow_retry(self, error: ReaderLostError) -> None:
         """Announce that the stores are opened again, or raise WorkerDiedError after too many."""
         if self._retries == _RETRIES:
-            raise WorkerDiedError(f"{error}; check the host, and run the command again") from None
+            raise WorkerDiedError(
+                f"{error}", remedy="check the host, and run the command again"
+            ) from None
         self._retries += 1
         self._notify(
             f"{error}; bkctl opens the stores again and continues. Check the host for crashes and "

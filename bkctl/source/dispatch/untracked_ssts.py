@@ -79,10 +79,10 @@ def check_untracked_ssts(source: RaftSource) -> None:
 
 def _refusal(path: Path, what: str, source: RaftSource) -> CorruptionError:
     return CorruptionError(
-        f"{path}: this SST file contains {what}, but {source.manifest.name} does not list "
-        "it: the MANIFEST is truncated or is an old copy; use --recovery point-in-time "
-        "to back up only the data that the MANIFEST lists, or "
-        f"{REBUILD_OPTIONS} to read all files"
+        f"{path}: this SST file contains {what}, but {source.manifest.name} does not list it: the "
+        "MANIFEST is truncated or is an old copy",
+        remedy="use --recovery point-in-time to back up only the data that the MANIFEST lists, "
+        f"or {REBUILD_OPTIONS} to read all files",
     )
 
 

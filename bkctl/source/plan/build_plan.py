@@ -22,6 +22,7 @@ from bkctl.raft.spread import is_identical
 from bkctl.regions.check import Mismatch, find_mismatches
 from bkctl.regions.plan import BackupRange, Plan, make_plan
 from bkctl.regions.spans import group_by_store, keys_span
+from bkctl.repository.backup_dir.report import NoteKind
 from bkctl.repository.backupmeta.covered_keys import (
     UncoveredKeys,
     disjoint_lost_keys,
@@ -298,8 +299,8 @@ def find_refused(
 def _notes(origin: Origin, source: OpenStore) -> list[str]:
     if source.is_log_ignored:
         return [
-            "the raft log was not read (it is unusable, or --raft-log ignore is set): acknowledged "
-            "writes that were not applied yet are missing"
+            f"{NoteKind.UNREAD_RAFT_LOG} (it is unusable, or --raft-log ignore is set): "
+            "acknowledged writes that were not applied yet are missing"
         ]
     if origin != "none" or not source.has_region_records():
         return []

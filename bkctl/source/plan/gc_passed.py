@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import GcPassedError
+from bkctl.errors import Advice, GcPassedError
 from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.source.model.request import SourceRequest
@@ -32,9 +33,9 @@ def accept_gc_passed[Request: SourceRequest](request: Request, error: GcPassedEr
     Otherwise raise `error`.
     """
     if not request.source.salvages:
-        raise GcPassedError(
-            f"{error}. To get the versions that are still on disk, as uncertain keys, use "
-            "--skip-damaged"
+        purpose = "To get the versions that are still on disk, as uncertain keys"
+        raise GcPassedError(str(error)).advising(
+            Advice(purpose, {Flag.SKIP_DAMAGED: True})
         ) from None
     return replace(request, uncertain=(*request.uncertain, _ALL_UNCERTAIN), gc_hold=None)
 

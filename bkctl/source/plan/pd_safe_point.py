@@ -35,7 +35,7 @@ def record_safe_point(request: SourceRequest, stores: Stores) -> None:
         # PD can have stopped with the stores. TiDB records a safe point before GC removes anything.
         stores.pd_safe_point = stored_safe_point(stores)
         if stores.pd_safe_point is None:
-            raise ClusterError(f"{e}; {WITHOUT_PD}") from None
+            raise ClusterError(f"{e}", remedy=WITHOUT_PD) from None
         return
     if cluster is None or request.scope.of_version(stores.ident.api_version).has_plain_keys:
         return

@@ -57,7 +57,7 @@ def _refuse_by_pd(disks: Sequence[Disk], cluster: OnlineCluster, stores: Stores 
     except (ClusterError, UsageError) as e:
         if is_needed:
             raise ClusterError(
-                f"cannot check that PD has not removed these stopped stores: {e}; {WITHOUT_PD}"
+                f"cannot check that PD has not removed these stopped stores: {e}", remedy=WITHOUT_PD
             ) from None
         return  # PD can have stopped with the stores, whose records must then suffice.
     own = [each for each in disks if each.ident.cluster_id == pd.cluster_id]

@@ -27,6 +27,8 @@ from bkctl.tidb.schema.restore_marks import (
     unfinished_mark,
 )
 from bkctl.user_data import private
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.raft.open_store import OpenStore
@@ -97,7 +99,7 @@ def check_restore_finished[Request: SourceRequest](
     else:
         return request
     if not request.source.salvages:
-        raise UsageError(f"{problem}. {remedy}. --skip-damaged reads the keys as uncertain")
+        raise UsageError(problem, remedy=remedy).advising(way_out(Flag.SKIP_DAMAGED))
     doubt = UncoveredKeys(ALL_KEYS.span, 0, problem)
     return replace(request, uncertain=(*request.uncertain, doubt))
 

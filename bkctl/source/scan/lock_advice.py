@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.mvcc.format.lock import EARLIER_END_TS, LOCK_REMEDY
+from bkctl.mvcc.format.lock import EARLIER_END_TS
 from bkctl.source.locks import STOP_REMEDY, WITHOUT_PD
 from bkctl.source.plan.absent_stores import absent_stores
+from bkctl.source.results import Asking
 
 if TYPE_CHECKING:
     from bkctl.clients.health.outage import Outage
@@ -27,19 +28,20 @@ def with_advice(
     `is_running` says whether TiKV now runs on any of the stores being read.
     """
     request = reading.request
-    message = failure.message.removesuffix(LOCK_REMEDY).removesuffix(STOP_REMEDY)
+    is_open = bool(failure.problem) and failure.asking is not Asking.ANSWERED
+    message = failure.problem if is_open else failure.message
     if outage is not None and (is_running or outage.regions < outage.total):
         advice = str(outage) if request.skips_damaged else outage.advice
         return replace(failure, message=f"{message}; {advice}")
-    if message == failure.message:  # The cluster has answered, and the message says what to do.
+    if not is_open:  # The message says what to do.
         return failure
-    has_pd, has_asked = request.cluster is not None, failure.message.endswith(STOP_REMEDY)
+    has_pd, has_asked = request.cluster is not None, failure.asking is Asking.FAILED
     steps = (
         (
             not has_pd and (is_running or _lacks_stores(reading)),
             "if the cluster serves requests, pass --pd to have it resolve the lock",
         ),
-        (is_running, STOP_REMEDY.removeprefix("; ")),
+        (is_running, STOP_REMEDY),
         (not is_running and has_asked, WITHOUT_PD),
         (
             not (is_running or has_asked) and _lacks_stores(reading),
@@ -52,7 +54,7 @@ def with_advice(
         (not has_asked, EARLIER_END_TS),
     )
     return replace(
-        failure, message="; ".join((message, *(text for is_open, text in steps if is_open)))
+        failure, message="; ".join((message, *(text for applies, text in steps if applies)))
     )
 
 

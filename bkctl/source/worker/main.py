@@ -418,7 +418,7 @@ def _failure(
         lock = error.lock if isinstance(error, BlockedError) else None
         columns = error.columns if isinstance(error, TooNarrowColumnError) else ()
         return RangeFailed(
-            number, error.kind, str(error), error.raw_key, type(error), lock, columns
+            number, error.kind, str(error), error.raw_key, type(error), lock, columns, error.problem
         )
     cause = StorageError if shortage_from_error(error) is None else ShortageError
     return RangeFailed(number, system_kind, describe_failure(error), None, cause)

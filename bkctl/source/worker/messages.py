@@ -335,7 +335,7 @@ class RangeFailed(Struct, frozen=True):
 
     `raw_key` is the user key that caused the failure, if it is known. `error` is the class of
     the error. `lock` is the transaction lock that blocked the range, and `columns` are those of a
-    TooNarrowColumnError.
+    TooNarrowColumnError. `problem` is the message without its remedy.
     """
 
     number: int
@@ -345,6 +345,7 @@ class RangeFailed(Struct, frozen=True):
     error: type[BkctlError] = BkctlError
     lock: BlockingLock | None = None
     columns: Columns = ()
+    problem: str = ""
 
 
 class RangesEnded(Struct, frozen=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.errors import Advice
 from bkctl.keys import KeyRange, KeySet
 
 DATA_START, DATA_END = b"z", b"{"
@@ -13,6 +14,9 @@ LOST = "lost"
 """The directory to which RocksDB's repair moves the files that it does not use."""
 REBUILD_OPTIONS = "--skip-damaged --recovery rebuild"
 """The options that error messages advise if a store's metadata is lost."""
+WITH_NEWEST_MANIFEST = Advice(
+    "To read the store with its newest valid MANIFEST", {"skip_damaged": True}
+)
 
 
 def region_data_keys(start_key: bytes, end_key: bytes) -> KeyRange:

@@ -25,12 +25,14 @@ from bkctl.errors import (
     AccessError,
     CorruptionError,
     DamagedStoreError,
+    MissingStoreError,
     SourceError,
     UnsupportedStoreError,
 )
 from bkctl.process.files.reads import exists, is_dir, list_names, names_if_any
 from bkctl.process.files.small import read_small
 from bkctl.process.host_errors import from_readable_stores, read_failure
+from bkctl.store.datadir.damage import WITH_NEWEST_MANIFEST
 from bkctl.store.datadir.open_and_link import is_open, reading
 from bkctl.store.datadir.tikv_config import read_tikv_config
 
@@ -95,10 +97,10 @@ def locate(
     """
     try:
         if not is_dir(path):
-            problem = "not a directory" if exists(path) else "no such directory"
-            raise SourceError(
-                f"{path}: {problem}; specify the TiKV data directory or its db/ subdirectory"
-            )
+            remedy = "specify the TiKV data directory or its db/ subdirectory"
+            if exists(path):
+                raise SourceError(f"{path}: not a directory", remedy=remedy)
+            raise MissingStoreError(f"{path}: no such directory", remedy=remedy).named(path)
         return _locate(path, wal_dir, [] if salvages else None, master_key, warn)
     except OSError as e:
         raise read_failure(f"{e.filename or path}:", e) from None
@@ -175,9 +177,8 @@ def _locate(
     db_dir = db_dir_of(path)
     if not exists(db_dir / "CURRENT") and (repairs is None or not _is_database(db_dir)):
         if _is_database(db_dir):
-            raise DamagedStoreError(
-                f"{db_dir}: the store's CURRENT file is missing; use --skip-damaged to read the "
-                "store with its newest valid MANIFEST"
+            raise DamagedStoreError(f"{db_dir}: the store's CURRENT file is missing").advising(
+                WITH_NEWEST_MANIFEST
             )
         if is_dir(path / "tablets"):
             raise SourceError(

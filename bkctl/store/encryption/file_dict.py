@@ -86,7 +86,7 @@ class FileDictionary:
         except CorruptionError as e:
             if self._repairs is None or self._file is None:
                 raise
-            self._salvage(self._file, str(e).partition("; ")[0])
+            self._salvage(self._file, e.problem)
             if not self._infos:
                 raise
         else:
@@ -223,8 +223,8 @@ class FileDictionary:
 
     def _damaged(self, pos: int, what: str) -> CorruptionError:
         return CorruptionError(
-            f"{self.path}: corrupt record at offset {self._read_to + pos}: {what}; TiKV's list of "
-            "encrypted files cannot be read"
+            f"{self.path}: corrupt record at offset {self._read_to + pos}: {what}, so TiKV's list "
+            "of encrypted files cannot be read"
         )
 
     def _read(self, offset: int, length: int) -> bytes:

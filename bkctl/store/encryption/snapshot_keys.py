@@ -41,7 +41,8 @@ def decode_keys(content: bytes) -> dict[str, FileKey]:
     if len(content) < key_dict_end:
         raise CorruptionError(
             "cannot read bkctl's temporary copy of the store's encryption keys: the data is "
-            "truncated; run the command again"
+            "truncated",
+            remedy="run the command again",
         )
     key_dict = parse(encryptionpb_pb2.KeyDictionary, content[_LENGTH_SIZE:key_dict_end])
     file_dict = parse(encryptionpb_pb2.FileDictionary, content[key_dict_end:])

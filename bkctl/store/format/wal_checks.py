@@ -36,11 +36,6 @@ _INCOMPLETE = (
 )
 
 
-def without_advice(error: CorruptionError) -> str:
-    """Return the message of an error from `check_logs` without its remedy."""
-    return str(error).removesuffix(f"; {_INCOMPLETE}").removesuffix(f"; {_POINT_IN_TIME}")
-
-
 class _ReadLog(Struct, frozen=True):
     log: OpenLog
     found: WalSummary
@@ -81,13 +76,14 @@ def _check_tracked(logs: Sequence[OpenLog], state: ManifestState) -> None:
         name = f"{tracked.number:06}.log"
         if tracked.synced_size and tracked.number not in sizes:
             raise CorruptionError(
-                f"{name}: this write-ahead log is listed in the MANIFEST but is missing; "
-                f"{_INCOMPLETE}"
+                f"{name}: this write-ahead log is listed in the MANIFEST but is missing",
+                remedy=_INCOMPLETE,
             )
         if (size := sizes.get(tracked.number, 0)) < tracked.synced_size:
             raise CorruptionError(
                 f"{name}: the write-ahead log is truncated: it has {size} bytes, and "
-                f"{tracked.synced_size} were synced according to the MANIFEST; {_INCOMPLETE}"
+                f"{tracked.synced_size} were synced according to the MANIFEST",
+                remedy=_INCOMPLETE,
             )
 
 
@@ -107,7 +103,8 @@ def _check_none_missing(read: Sequence[_ReadLog], state: ManifestState, options:
     if missing := {number for number in expected - present if number < newest}:
         raise CorruptionError(
             f"{min(missing):06}.log: this write-ahead log, or the first one after it, is missing "
-            f"or empty although newer ones exist; {_INCOMPLETE}"
+            "or empty although newer ones exist",
+            remedy=_INCOMPLETE,
         )
 
 
@@ -169,7 +166,8 @@ def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestStat
         raise CorruptionError(
             f"{this.log.path}: the writes with RocksDB sequence numbers {missing[0]} to "
             f"{missing[-1]} are missing: {preceding_data} ends with {missing[0] - 1}, and this "
-            f"WAL file starts with {first_sequence}; {_INCOMPLETE}"
+            f"WAL file starts with {first_sequence}",
+            remedy=_INCOMPLETE,
         )
 
 
@@ -217,10 +215,10 @@ def _check_damage(
         problem += ", and valid records follow it"
     if newer:
         problem += "; newer logs follow it"
-    advice = _POINT_IN_TIME
     if ahead:
-        advice = f"{ahead[0].name} holds writes from after the corruption; {_INCOMPLETE}"
-    raise CorruptionError(f"{log.path}: the write-ahead log is corrupt: {problem}; {advice}")
+        problem += f"; {ahead[0].name} holds writes from after the corruption"
+    remedy = _INCOMPLETE if ahead else _POINT_IN_TIME
+    raise CorruptionError(f"{log.path}: the write-ahead log is corrupt: {problem}", remedy=remedy)
 
 
 def _check_not_truncated(taken: Sequence[_ReadLog], state: ManifestState) -> None:
@@ -238,7 +236,8 @@ def _check_not_truncated(taken: Sequence[_ReadLog], state: ManifestState) -> Non
             raise CorruptionError(
                 f"{last.log.path}: the write-ahead log is truncated: it ends at RocksDB sequence "
                 f"number {highest}, but {file.name} holds a later write with sequence number "
-                f"{file.largest_sequence}; {_INCOMPLETE}"
+                f"{file.largest_sequence}",
+                remedy=_INCOMPLETE,
             )
 
 

@@ -55,7 +55,8 @@ def rebuild(directory: StoreDirectory, prefix: ManifestState) -> Rebuilt:
     if not kept and not found and wal.first is None:
         raise CorruptionError(
             f"{directory.path}: cannot rebuild the MANIFEST: no SST or WAL file can be read; if "
-            "the store is encrypted, its file.dict is lost; use another replica or a backup"
+            "the store is encrypted, its file.dict is lost",
+            remedy="use another replica or a backup",
         )
     known = {each.family_id: each.family for each in found if each.family_id is not None}
     known |= {family.id: family.name for family in prefix.family_logs}

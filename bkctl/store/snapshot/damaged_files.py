@@ -170,8 +170,8 @@ def heal(snapshot: StoreSnapshot, *, rebuilds: bool = False) -> tuple[LostKeys, 
         else:
             raise CorruptionError(
                 f"{found[0].why}; this file held the store's Region metadata, without which "
-                "current data cannot be distinguished from stale data; to read all keys anyway, "
-                f"use {REBUILD_OPTIONS}"
+                "current data cannot be distinguished from stale data",
+                remedy=f"to read all keys anyway, use {REBUILD_OPTIONS}",
             )
     if dropped:
         snapshot.drop_files(dropped)

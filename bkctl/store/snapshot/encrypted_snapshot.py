@@ -199,8 +199,9 @@ class EncryptedSnapshot(StoreSnapshot):
         if first_record is Beginning.DAMAGED and not (self._point_in_time or self._gives_up_files):
             raise CorruptionError(
                 f"{log.path}: the write-ahead log is corrupt: it does not start with a valid "
-                "record after decryption; use --recovery point-in-time to read only the writes "
-                "before the corruption, as TiKV would"
+                "record after decryption",
+                remedy="use --recovery point-in-time to read only the writes before the "
+                "corruption, as TiKV would",
             )
 
     def replace_file(self, name: str, pieces: Iterable[bytes]) -> None:

@@ -88,7 +88,7 @@ class ManifestRescue:
             try:
                 state = self._read(path, read_manifest)
             except CorruptionError as e:
-                problem = str(e) if path == named or named is None else problem
+                problem = e.problem if path == named or named is None else problem
                 continue
             # With point-in-time recovery, the user accepts the state that TiKV would start with.
             is_accepted = self._point_in_time and path == named and state.log_history.next_file
@@ -105,7 +105,8 @@ class ManifestRescue:
                 usable.append(path)
         if usable:
             return self._chosen(usable[0], named)
-        return self._rebuilt(named, self._require_rebuilds(problem), self._private)
+        self._require_rebuilds(problem)
+        return self._rebuilt(named, problem, self._private)
 
     def blob_files(self) -> tuple[BlobFileMeta, ...]:
         """Return Titan's blob files; raise CorruptionError if their list may not be rebuilt."""
@@ -119,7 +120,7 @@ class ManifestRescue:
             try:
                 listed = self._read(path, read_titan_manifest)
             except CorruptionError as e:
-                problem = str(e) if path == named or named is None else problem
+                problem = e.problem if path == named or named is None else problem
                 continue
             numbers = {file.number for file in listed}
             unlisted = self._valid_blobs([present[n] for n in present if n not in numbers])
@@ -138,7 +139,7 @@ class ManifestRescue:
                 )
             # A blob file is read only where a record refers to it, so a leftover does no harm.
             return (*listed, *unlisted)
-        problem = self._require_rebuilds(problem)
+        self._require_rebuilds(problem)
         why = f"{problem}; the list of blob files was rebuilt from the directory, so {_REAPPEAR}"
         self._damage.uncertain.append(UncertainKeys(why))
         return self._valid_blobs(list(present.values()))
@@ -184,17 +185,14 @@ class ManifestRescue:
             )
         return NamedManifest(path.parent, self._layout.at_rest, path.name)
 
-    def _require_rebuilds(self, problem: str) -> str:
-        """Raise CorruptionError with `problem` unless the user allows rebuilding the MANIFEST.
-
-        Otherwise, return the message `problem` without its closing advice.
-        """
+    def _require_rebuilds(self, problem: str) -> None:
+        """Raise CorruptionError with `problem` unless the user allows rebuilding the MANIFEST."""
         if not self._rebuilds:
             raise CorruptionError(
-                f"{problem}; to rebuild the list of files from the files themselves, use "
-                f"{REBUILD_OPTIONS}"
+                problem,
+                remedy="to rebuild the list of files from the files themselves, use "
+                f"{REBUILD_OPTIONS}",
             )
-        return problem.partition(". This MANIFEST")[0]
 
     def _rebuilt(self, named: Path | None, problem: str, private: Path) -> NamedManifest:
         directory = self._directory

@@ -22,7 +22,7 @@ from bkctl.store.datadir.layout import StoreLayout, newest_options
 from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.manifest import LiveFile, ManifestState
 from bkctl.store.format.version_state import FAMILY
-from bkctl.store.format.wal_checks import check_logs, without_advice
+from bkctl.store.format.wal_checks import check_logs
 from bkctl.store.format.wal_files import OpenLog, is_in_place, matching_files
 from bkctl.store.format.wal_reader import (
     WalProgress,
@@ -158,7 +158,7 @@ class WalCopies:
         except CorruptionError as e:
             if damage is None:
                 raise
-            cause = without_advice(e)
+            cause = e.problem
             if not Path(cause.partition(": ")[0]).parent.name:  # only the file is named
                 cause = f"{self._layout.db_dir}: {cause}"
             return self._salvage(logs, files, cause, damage, str(e))
@@ -177,8 +177,9 @@ class WalCopies:
         if damage is None:
             raise CorruptionError(
                 f"{wal_dir}: no write-ahead log found, although RocksDB always keeps one, so "
-                "recent writes may be missing; specify the WAL directory with --wal-dir (an "
-                "empty directory if this is a flushed copy without a WAL)"
+                "recent writes may be missing",
+                remedy="specify the WAL directory with --wal-dir (an empty directory if this is "
+                "a flushed copy without a WAL)",
             )
         cause = f"{wal_dir}: no write-ahead log found (if it is elsewhere, specify --wal-dir)"
         return self._salvage((), (), cause, damage)

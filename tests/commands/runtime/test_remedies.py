@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -48,9 +49,9 @@ def test_the_class_and_the_input_select_the_remedy(
 @pytest.mark.parametrize(
     "error",
     [
-        CorruptionError("CURRENT is missing; use --skip-damaged"),
-        CorruptionError("the MANIFEST is lost; to rebuild it, use --recovery rebuild"),
-        ClusterError("cannot disable TTL. Do not start TiDB yet; repeat the command"),
+        CorruptionError("CURRENT is missing", remedy="use --skip-damaged"),
+        CorruptionError("the MANIFEST is lost", remedy="to rebuild it, use --recovery rebuild"),
+        ClusterError("cannot disable TTL", remedy="Do not start TiDB yet; repeat the command"),
         UsageError("--jobs must be positive"),
     ],
 )
@@ -58,15 +59,18 @@ def test_a_specific_remedy_gets_no_second_one(error: BkctlError) -> None:
     assert remedies.with_remedy(error, "restore", {"skip_damaged": False}) == str(error)
 
 
-def test_a_command_says_that_it_lacks_the_advised_option(tmp_path: Path) -> None:
+def test_a_command_is_not_advised_an_option_that_it_lacks(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("nonsense\n")
     done = bkctl("regions", "--db", tmp_path)
     assert done.code == 1
-    assert done.stderr.endswith(f"MANIFEST. {remedies.NO_SALVAGE}. {DOCTOR} --db {tmp_path}\n")
+    assert "--skip-damaged" not in done.stderr
+    assert done.stderr.endswith(f". {DOCTOR} --db {tmp_path}\n")
 
 
 def test_a_command_that_has_the_advised_option_adds_only_the_doctor(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("nonsense\n")
     done = bkctl("backup", "--db", tmp_path, "--storage", "noop://")
     assert done.code == 1
-    assert done.stderr.endswith(f"read the newest valid MANIFEST. {DOCTOR} --db {tmp_path}\n")
+    _, again, doctor = re.split("MANIFEST, run: | ; ", done.stderr)
+    assert {"--skip-damaged", str(tmp_path), "noop://"} < set(again.split())
+    assert doctor == f"{DOCTOR} --db {tmp_path}\n"

@@ -9,14 +9,17 @@ from bkctl.clients.health.outage import Outage
 from bkctl.keys import ALL_KEYS
 from bkctl.mvcc.format.lock import LOCK_REMEDY
 from bkctl.source.locks import STOP_REMEDY, WITHOUT_PD, OnlineCluster
-from bkctl.source.results import LOCKED, RangeFailure
+from bkctl.source.results import LOCKED, Asking, RangeFailure
 from bkctl.source.scan.lock_advice import with_advice
 
 
 def advice(remedy, *, is_running, has_pd=True, skips=False, outage=None, choices=None):
     request = SimpleNamespace(cluster=OnlineCluster("pd") if has_pd else None, skips_damaged=skips)
     reading = SimpleNamespace(request=request, stores=SimpleNamespace(sources=[], choices=choices))
-    failure = RangeFailure(mock.Mock(), LOCKED, f"key is locked{remedy}")
+    asking = Asking.FAILED if remedy == STOP_REMEDY else Asking.NOT_ASKED
+    failure = RangeFailure(
+        mock.Mock(), LOCKED, f"key is locked; {remedy}", problem="key is locked", asking=asking
+    )
     return with_advice(failure, reading, outage, is_running=is_running).message
 
 
