@@ -148,6 +148,11 @@ class BackedUpTables:
         self._usable = [each for each in self.chosen if not each.refusal]
         self.notes = {each.new_name: list[Message](each.notes) for each in self.chosen}
         self.problems = [each.unfinished for each in self._usable if each.unfinished]
+        self.problems += (
+            f"table {each.display_name}: the backup does not cover all of its keys"
+            for each in self._usable
+            if what.allow_gaps and self._gaps(each)
+        )
         self._damage: dict[TableName, TableDamage] = {}
         if self._plan.losses:
             self._examine_damage(wanted)
