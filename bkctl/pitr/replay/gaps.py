@@ -175,13 +175,30 @@ class GapFinder:
     def signs(
         self, keys: KeySet, *, in_rows: bool, expect: Callable[[], None] = lambda: None
     ) -> list[Notice]:
-        """Return the suspicion that files are lost after the last backup that has checked `keys`.
+        """Return the suspicions that the log lacks changes to `keys`, which no backup has refuted.
 
         With `in_rows`, their own records are searched too, besides those of TiDB. `expect` is
         called if there is a sign, and may announce `keys`.
         """
         if not (keys := keys - META_KEYS - self.passed(keys)):
             return []
+        return [*self._lost_files(keys, in_rows, expect), *self._suspected_differences(keys)]
+
+    def _suspected_differences(self, keys: KeySet) -> Iterator[Notice]:
+        for each in self._compared.suspected:
+            own = each.difference
+            if each.since([]) > self._log.end_ts or not (own.is_meta or each.keys & keys):
+                continue
+            for table in (e for e in self._tables if own.table_id in e.physical_ids):
+                reason = (
+                    f"the log may lack deletes or DDL of {describe_table(table)}: it differs from "
+                    f"the later backup {each.later}, which may itself be incomplete"
+                )
+                affected = keys_of_ids(table.physical_ids) if own.is_meta else each.keys
+                if affected := (affected & keys) - self._later.passed:
+                    yield Notice(Kind.LOG_UNOBSERVED, {"reason": reason}, affected)
+
+    def _lost_files(self, keys: KeySet, in_rows: bool, expect: Callable[[], None]) -> list[Notice]:
         searched, start_ts = keys if in_rows else NO_KEYS, self._log.start_ts
         if not (sign := self._sign(searched, start_ts)):
             return []

@@ -70,6 +70,7 @@ class LaterBackups:
     """Compares `base` plus `log` with later backups. `warn` gets why one could not be used.
 
     `mismatches` has the proven differences by table ID, and `passed` the keys that have none.
+    `suspected` has the differences for which the later backup may be the cause.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class LaterBackups:
         self._storage, self._base, self._log, self._warn = storage, base, log, warn
         self.mismatches: dict[int, list[Mismatch]] = defaultdict(list)
         self.passed = NO_KEYS
-        self._suspected: dict[Mismatch, None] = {}
+        self.suspected: dict[Mismatch, None] = {}
         self._positions: list[_Position] = []
         self._readers: dict[str, ChainReader] = {}
         self._pairs: dict[tuple[str, str], BackupPair] = {}
@@ -144,7 +145,7 @@ class LaterBackups:
                 for each in step.differences:
                     mismatch = Mismatch(each, self._name(position), backup.name, end_ts)
                     if each.is_suspected:
-                        self._suspected[mismatch] = None
+                        self.suspected[mismatch] = None
                     elif mismatch not in self.mismatches[each.table_id]:
                         self.mismatches[each.table_id].append(mismatch)
                 rest = position.keys
@@ -167,11 +168,6 @@ class LaterBackups:
         self.passed |= passed | (keys_of_ids(ids) - parts_of(ids))
         found = (each for own in self.mismatches.values() for each in own)
         self.passed -= KeySet.of(keys for each in found for keys in each.keys.ranges)
-
-    def suspected(self, keys: KeySet) -> Iterator[Mismatch]:
-        """Yield the unproven differences in the checked `keys` that no next backup has refuted."""
-        own = (each for each in self._suspected if each.since([]) <= self._log.end_ts)
-        return (each for each in own if (each.keys & keys) - self.passed)
 
     def _start(self, keys: KeySet) -> _Position:
         return _Position(keys, self._base.end_ts)

@@ -9,11 +9,13 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import backup_pb2
+from bkctl.errors import UsageError
 from bkctl.history.sources.log import log_history
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay import comparison, later_backups
 from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.comparison_record import Difference, chain_hash, read_record
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import read_catalog
@@ -23,11 +25,14 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.user_data import unmarked
+from bkctl.verdict.kinds import Level
 from tests.support.br.archives import BrArchive, schema
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key, table_info
 from tests.support.console import bkctl
 from tests.support.handmade_backups import put
+from tests.support.pitr.scenes import allowing_gaps
 
 ONE, TWO, INDEXED = 5, 6, 7
 NAMES = {ONE: "one", TWO: "two", INDEXED: "indexed"}
@@ -45,8 +50,12 @@ class Repository:
         self.log.put(ENTRY, b"0", 11, 12)
         self.log.delete(ENTRY, 13, 14)
 
-    def backup(self, name, end_ts, rows, names=NAMES, entry_ts=0) -> None:
+    def backup(self, name, end_ts, rows, names=NAMES, entry_ts=0, *, has_mysql=False) -> None:
         archive = BrArchive(self.path / name, end_version=end_ts)
+        if has_mysql:
+            system = schema("__TiDB_BR_Temporary_mysql")
+            system.db = json.dumps(json.loads(system.db) | {"id": 1}).encode()
+            archive.meta.schemas.append(system)
         for id, table in names.items():
             index = {"id": 1, "idx_name": {"O": "k", "L": "k"}, "state": 5}
             info = table_info(table, id) | {"index_info": [index] if id == INDEXED else None}
@@ -64,14 +73,16 @@ class Repository:
         self.log.put(row_key(table_id, handle), b"%d" % ts, ts - 1, ts)
 
     def read(self, at: int, base=None, keys: KeySet | None = None, jobs=1) -> ReplayedBackup:
-        choice = BackupChoice(StorageSpec("local", str(self.path)), base, at)
+        gate = allowing_gaps()
+        self.notices = gate.verdict.notices
+        choice = BackupChoice(StorageSpec("local", str(self.path)), base, at, gate=gate)
         select = select_keys(None) if keys is None else lambda tables: keys
         log = open_log(LocalStorage(self.log.finish(100)))
         with replaying(ReplayRequest(choice, select, jobs=jobs), log) as replay:
             return replay
 
     def gaps(self, at: int, base: str | None = None) -> str:
-        return "\n".join(gap.reason for gap in self.read(at, base).gaps)
+        return unmarked("\n".join(gap.reason for gap in self.read(at, base).gaps))
 
     def corrupt(self, name: str) -> None:
         for path in (self.path / name).rglob("*.sst"):
@@ -89,6 +100,14 @@ class Repository:
     @property
     def source(self) -> tuple[object, ...]:
         return "--storage", self.path, "--log", self.log.finish(100)
+
+
+def is_refused(history, table_id: int) -> bool:
+    try:
+        history.unobserved(table_id)
+    except UsageError as e:
+        return "the later backup" in str(e)
+    return False
 
 
 @pytest.fixture
@@ -147,6 +166,73 @@ def test_a_doubted_backup_or_one_after_the_log_shows_only_its_commits(repo, is_d
     (reason,) = repo.gaps(40).splitlines()
     assert "`two`" in reason
     assert (repo.read(20).cross_check, repo.records) == (CrossCheck(unchecked_after=10), [])
+
+
+INTACT = {ONE: OLD, TWO: OLD}
+ONLY_ONE = {ONE: "one", INDEXED: "indexed"}
+
+
+@pytest.mark.parametrize(
+    ("rows", "names", "finding", "refused", "suspected"),
+    [
+        pytest.param(INTACT, NAMES, None, [], [], id="equal"),
+        pytest.param(INTACT, NAMES, FindingKind.ROWS, [], [], id="equal to a doubted backup"),
+        pytest.param({ONE: OLD, TWO: {1: 2, 2: 30}}, NAMES, None, [TWO], [], id="lost commit"),
+        pytest.param({ONE: OLD, TWO: {1: 2}}, NAMES, None, [TWO], [], id="lost delete"),
+        pytest.param({ONE: OLD, TWO: OLD | {3: 4}}, NAMES, None, [TWO], [], id="back-dated row"),
+        pytest.param(INTACT, NAMES | {TWO: "renamed"}, None, [TWO], [], id="lost RENAME"),
+        pytest.param({ONE: OLD}, ONLY_ONE | {9: "two"}, None, [TWO, 9], [], id="lost TRUNCATE"),
+        pytest.param({ONE: OLD}, ONLY_ONE, None, [], [TWO], id="lost DROP or br's filter"),
+        pytest.param(INTACT | {3: OLD}, NAMES | {3: "old"}, None, [], [], id="filtered base"),
+        pytest.param(
+            {ONE: {1: 2}, TWO: {1: 30, 2: 2}}, NAMES, FindingKind.STORE, [TWO], [ONE], id="doubted"
+        ),
+    ],
+)
+def test_a_read_and_verify_reach_one_conclusion(repo, rows, names, finding, refused, suspected):
+    shutil.rmtree(repo.path / "base")
+    repo.backup("base", 10, INTACT, has_mysql=True)
+    repo.backup("later", 60, rows, names, has_mysql=True)
+    if finding:
+        repo.add_finding("later", finding)
+
+    def read() -> tuple[list[int], list[int]]:
+        replay = repo.read(40)
+        assert replay.warnings == ()
+        gaps, doubts = (
+            [id for id in (3, ONE, TWO, INDEXED, 9) if any(row_key(id, 1) in e.keys for e in own)]
+            for own in (replay.gaps, [e for e in repo.notices if e.level is Level.SUSPECTED])
+        )
+        return gaps, doubts
+
+    def take_records() -> set[Difference] | None:
+        storage = LocalStorage(repo.path)
+        catalog = read_catalog(storage)
+        base, later = map(catalog.chains.look_up, ("base", "later"))
+        record = read_record(CheckRecords(storage), later, chain_hash(catalog, base))
+        for each in repo.records:
+            each.unlink()
+        return set(record.differences) if record else None
+
+    assert read() == (refused, suspected)
+    by_read = take_records()
+    outcome = bkctl("verify", "--json", *repo.source, "--jobs", 1)
+    (compared,) = outcome.document[-1]["log_comparisons"]
+    assert sorted(e["table_id"] for e in compared["findings"]) == sorted(refused + suspected)
+    assert outcome.code == (5 if refused or suspected else 0)
+    assert read() == (refused, suspected)
+    assert take_records() == by_read
+    assert (by_read is None) == bool(finding)
+
+
+def test_a_suspicion_ends_with_the_next_backup_and_lets_the_read_finish(repo, tmp_path):
+    repo.backup("later", 60, {ONE: {1: 2}, TWO: OLD})
+    repo.add_finding("later", FindingKind.ROWS)
+    command = "restore", *repo.source, "--at", 40, "--to"
+    outcome = bkctl(*command, tmp_path / "first")
+    assert (outcome.code, "may itself be incomplete" in outcome.stderr) == (8, True)
+    repo.backup("next", 80, INTACT)
+    assert bkctl(*command, tmp_path / "second").code == 0
 
 
 def test_a_backup_that_lacks_a_logged_commit_refuses_nothing(repo):
@@ -223,7 +309,7 @@ def test_a_read_of_one_row_compares_only_that_row(repo):
         log = open_log(LocalStorage(repo.log.finish(100)))
         with log_history(LocalStorage(repo.path), log, 20, 40) as history:
             history.expect([keys])
-            assert bool(history.unobserved(ONE)) == differs
+            assert is_refused(history, ONE) == differs
     assert repo.records == []
 
 
@@ -237,7 +323,7 @@ def test_a_large_table_that_an_undo_does_not_read_is_checked_only_by_a_record(re
         with log_history(LocalStorage(repo.path), log, 20, 40) as history:
             for part in map(TablePart, read):
                 history.expect([KeyRange(part.prefix, part.end)])
-            return [bool(history.unobserved(each)) for each in (ONE, TWO)]
+            return [is_refused(history, each) for each in (ONE, TWO)]
 
     assert [refused(), refused(TWO), refused()] == [[True, False], [True, True], [True, True]]
 
