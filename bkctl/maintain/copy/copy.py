@@ -173,8 +173,10 @@ class _Copier:
         for backup in plan.backups:
             # The later backup has corrected the data, so it must not inherit its own finding.
             if (later := plan.witnesses.get(backup.name)) and self._has(later):
-                stored = records.findings(backup.subject)
-                records.update(backup.subject, (), {finding_by(later)}.intersection(stored))
+                stored = (each for each in records.findings(backup.subject) if each.is_undecided)
+                records.update(
+                    backup.subject, (), [e for e in stored if e.found_at == later.created]
+                )
         return list(done.values())
 
     def _has(self, backup: BackupSummary) -> bool:
