@@ -82,6 +82,10 @@ class StoreContents(Contents):
                     f"cannot resume the export as of {format_ts(scope.end_ts)}, because GC has "
                     "passed that time; remove --resume, and specify another --to"
                 ) from None
+            if not request.skips_damaged:
+                purpose = "To get the versions that are still on disk, as uncertain keys"
+                e.advising(Advice(purpose, {"skip_damaged": True}))
+                raise
             request = source.request = accept_gc_passed(request, e)
         found = source.check(scope)
         stores, peek = source.stores, partial(source.schemas, found, scope.end_ts)

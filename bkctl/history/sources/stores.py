@@ -280,7 +280,10 @@ class StoreHistory:
         result, scans = RunResult(), _Scans()
         if ranges:
             result = snapshots.scan(ranges, self._output, replace(self._context, listener=scans))
-        errors += ((raw_keys(each.backup_range), _error_for(each)) for each in result.failures)
+        errors += (
+            (raw_keys(each.backup_range), _error_for(each, is_live=snapshots.is_live))
+            for each in result.failures
+        )
         lost = *result.lost, *result.uncertain, *snapshots.plan.uncertain
         portion = Portion(taken, self._output, result.files, errors, lost, takes_all=takes_all)
         if self._wants_all and result.newest_ts > self.end_ts:
@@ -386,13 +389,14 @@ def _describe_no_safe_point(snapshots: StoreSnapshots) -> Message:
     return Notice(Kind.NO_SAFE_POINT)
 
 
-def _error_for(failure: RangeFailure) -> BkctlError:
+def _error_for(failure: RangeFailure, *, is_live: bool) -> BkctlError:
     if failure.kind != LOCKED:
         keys = raw_keys(failure.backup_range)
         error = Unreadable(keys, failure.message, failure.kind).error(ALL_KEYS)
         return error.advising(way_out(Flag.SKIP_DAMAGED)) if failure.is_damage else error
     if (lock := failure.lock) is None or not failure.is_held:
-        return KeyIsLockedError(failure.message)
+        locked = KeyIsLockedError(failure.message)
+        return locked if is_live else locked.advising(way_out(Flag.SKIP_DAMAGED))
     return KeyIsLockedError(
         f"key is locked: key {private_key(lock.key)}, start_ts {lock.start_ts}; a running "
         "transaction blocks its range. Try again later, or specify an --end-ts below start_ts"
