@@ -375,11 +375,13 @@ def find_base_of_window(
     ]
     end_ts = _nearest_end(same_data, start_ts, slack)
     readable = [each for each in same_data if _fits_key(catalog, each, subject)]
-    base, problem = BaseBackup(start_ts, "", ""), ""
+    base, problem, is_doubted = BaseBackup(start_ts, "", ""), "", False
     if any(each.facts.end_ts == end_ts for each in readable):
         first_ts = end_ts if slack is None else 0
         ending = [each for each in readable if first_ts <= (each.facts.end_ts or 0) <= end_ts]
-        found, problem = _newest_intact(RestoreChecks(storage, catalog), ending, subject)
+        found, problem, is_doubted = _newest_intact(
+            RestoreChecks(storage, catalog), ending, subject
+        )
         base = found or base
     elif other := next((each for each in same_data if each.facts.end_ts == end_ts), None):
         reason = f"a full backup, because the chain of {other.name} has another encryption key"
@@ -388,7 +390,7 @@ def find_base_of_window(
         problem = _unreadable_base(catalog, start_ts, slack)
     if problem and not base.name:
         base = BaseBackup(0, "", f"a full backup, because {problem}")
-    return _with_warnings(base, *warnings, *_damage_warning(problem, base))
+    return _with_warnings(base, *warnings, *_damage_warning(problem, base, is_doubted))
 
 
 def _nearest_end(backups: Sequence[BackupSummary], start_ts: int, slack: int | None) -> int:
@@ -402,17 +404,17 @@ def _nearest_end(backups: Sequence[BackupSummary], start_ts: int, slack: int | N
 
 def _newest_intact(
     checks: RestoreChecks, backups: list[BackupSummary], subject: BackupIdentity
-) -> tuple[BaseBackup | None, str]:
-    """Return (the newest of `backups` that can be a base or None, a description of damage)."""
-    candidates, problem = _intact_candidates(checks, backups)
+) -> tuple[BaseBackup | None, str, bool]:
+    """Return the newest of `backups` that can be a base, and the rest as `_intact_candidates`."""
+    candidates, problem, is_doubted = _intact_candidates(checks, backups)
     for found in checks.catalog.chains.newest_first(candidates.__contains__)[:1]:
         try:
             loaded = _load_intact(checks, found)
         except CorruptionError as e:
-            return None, str(e)
+            return None, str(e), False
         if _usable_keys(loaded, subject, found.facts.end_ts or 0):
-            return _create_base(found, loaded), problem
-    return None, problem
+            return _create_base(found, loaded), problem, is_doubted
+    return None, problem, is_doubted
 
 
 def _unreadable_base(catalog: Catalog, start_ts: int, slack: int | None) -> str:
