@@ -231,7 +231,9 @@ class GapFinder:
         rows = _keys_of(map(TablePart, ids)) & base.chain.coverage.complete_keys
         later.check(rows, self._passes, is_unread=True)
         near = max(log.start_ts, after_ts - _NEAR), through_ts
-        differs = any(later.mismatches.values()) or any(later.suspected(rows))
+        # An index also differs after ADD INDEX.
+        found = (each.difference for own in later.mismatches.values() for each in own)
+        differs = any(not each.index_id for each in found) or bool(later.suspected)
         return not differs and any(
             log.log.has_parts(*near, each, 1) for each in (rows & later.passed).ranges
         )
