@@ -12,6 +12,7 @@ from bkctl.mvcc.format.keys import versioned_key
 from bkctl.user_data import unmarked
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Flag
+from examples.tikv_store import TikvStore
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.history.accidents import accident, follow
@@ -117,6 +118,20 @@ def test_a_corrupt_block_of_a_store_costs_only_the_listed_keys(tmp_path, family)
     assert KEYS[12] not in readable
     assert len(readable) > len(KEYS) // 2
     assert all(found[key] == b"value of " + key for key in readable)
+
+
+def test_an_undecided_lock_in_a_stopped_store_costs_only_its_key(tmp_path):
+    with TikvStore(tmp_path / "store") as store:
+        for key in (b"x", b"z"):
+            store.must_prewrite_put(key, b"new", key, 20)
+            store.must_commit(key, 20, 21)
+        store.must_prewrite_put(b"y", b"undecided", b"elsewhere", 30)
+        store.set_regions([(4, b"x", b"", 5)])
+    omissions = Omissions(Verdict([Flag.SKIP_DAMAGED]))
+    sources = HistorySources(db=[str(tmp_path / "store")], skip_damaged=True)
+    with open_history(sources, 15, None, None, omissions) as history:
+        assert [each.key for each in history.changed(b"x", b"")] == [b"x", b"z"]
+    assert [key for key in (b"x", b"y", b"z") if key in omissions.keys] == [b"y"]
 
 
 def test_what_gc_has_left_in_stores_is_listed_as_uncertain(tmp_path):
