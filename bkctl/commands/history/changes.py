@@ -365,7 +365,7 @@ def _write_files(
             "files with a tool that merges their schemas, or use --format csv",
         )
     if as_json:
-        print_json({**document, **cross_check_fields()})
+        print_json(cross_check_fields(), data=document)
     else:
         counts = format_count(files.rows, "row change"), format_count(len(files.names), "file")
         Page.of_stdout().line(f"{spec}: {counts[0]} in {counts[1]}")

@@ -31,6 +31,7 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.keys import describe_key, key_text
 from bkctl.ui.terminal.output import FormattedRows, OutputRows, Page, print_json_lists
+from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.keys import KeySet
@@ -233,8 +234,8 @@ def _print(found: _LimitedScan) -> None:
 def _format_key_argument(raw_key: bytes) -> str:
     """Format a key as a command-line argument, using its table name if that is known."""
     if naming.table_name(table_of(raw_key) or 0) is None:
-        return raw_key.hex().upper()
-    return shlex.quote(key_text(raw_key))
+        return private(raw_key.hex().upper())
+    return private(shlex.quote(key_text(raw_key)))
 
 
 def _print_json(found: _LimitedScan) -> None:
