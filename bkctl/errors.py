@@ -63,6 +63,14 @@ def problem_of(error: BaseException) -> str:
     return error.problem if isinstance(error, BkctlError) else str(error)
 
 
+def seen_from(error: BaseException, *places: object) -> str:
+    """Return the message of `error` for a line that has already named its `places`."""
+    message = str(error)
+    for place in places:
+        message = message.removeprefix(f"{place}: ")
+    return message
+
+
 class UsageError(BkctlError):
     """An option is invalid or an input is unreadable, and no work was started."""
 

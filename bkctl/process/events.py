@@ -15,12 +15,6 @@ from typing import Protocol
 from msgspec import Struct
 
 
-class Doubt(str):
-    """A warning that says why a result may be wrong. The command then exits with code 8."""
-
-    __slots__ = ()
-
-
 class JobRegion(Protocol):
     """The Region of a key range that is being processed, as reported to progress listeners."""
 

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
-from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError
+from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDiedError, seen_from
 from bkctl.maintain.fetch.download import FetchMethod, FetchSettings, ReadyFile
 from bkctl.process import bugs, heartbeat
 from bkctl.process.files.reads import exists
@@ -147,7 +147,7 @@ def _find_corrupt_files(ready: Sequence[ReadyFile]) -> Iterator[Finding]:
             with FileReader(file.path) as reader:
                 validate_sst(reader, name)
         except CorruptionError as e:
-            yield Finding(name, None, str(e).removeprefix(f"{name}: "))
+            yield Finding(name, None, seen_from(e, name))
 
 
 def _batches(ready: Sequence[ReadyFile]) -> Iterator[tuple[str, list[NamedFile]]]:
@@ -278,7 +278,7 @@ def _check(
     except CancelledError:
         raise
     except CorruptionError as e:
-        return CheckOutcome(file, what=str(e).removeprefix(f"{file.shown_name}: "))
+        return CheckOutcome(file, what=seen_from(e, file.shown_name))
     except (BkctlError, MemoryError) as e:
         return CheckOutcome(
             file, error=describe_failure(e) if isinstance(e, MemoryError) else str(e)

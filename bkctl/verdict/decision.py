@@ -23,6 +23,7 @@ from bkctl.verdict.kinds import Flag, Level, Overrule, WayOut
 from bkctl.verdict.notice import Message, Notice, level_of
 
 _NO_QUORUM, _PARTIAL = 7, 8
+_OVERWRITING = "To continue anyway, although that can overwrite or delete correct live rows"
 _DOUBTFUL = frozenset({Level.LEFT_OUT, Level.SUSPECTED, Level.WRONG, Level.FORGED})
 
 
@@ -67,7 +68,7 @@ def way_out(*options: WayOut) -> Advice:
 class Verdict:
     """Admits or refuses the facts that one run meets, and keeps what decides its exit code.
 
-    `allowed` are the user's options that lift refusals. `tell` gets each admitted notice once.
+    `allowed` are the user's options that lift refusals. `tell` gets each admitted notice.
     """
 
     def __init__(
@@ -77,14 +78,13 @@ class Verdict:
         tell: Callable[[Notice], None] = lambda notice: None,
     ) -> None:
         self._allowed, self._use, self._tell = frozenset(allowed), use, tell
-        self.notices: list[Notice] = []
+        self.notices: dict[Notice, None] = {}
         """The admitted notices."""
         self.overruled: dict[tuple[Overrule, str], None] = {}
         """The refusals that `--overrule` has lifted, each with its reason."""
         self.minority: set[int] = set()
         """The IDs of the Regions that were read without a quorum."""
         self._doubts: dict[str, None] = {}
-        self._told: set[str] = set()
 
     def allows(self, option: WayOut) -> bool:
         """Return whether the user has passed `option`."""
@@ -106,7 +106,9 @@ class Verdict:
         refusal = first.kind.value.error(f"{first} (and {more:,} more)" if more else str(first))
         advice = [first.advice]
         if first.level is not Level.UNREADABLE:
-            advice.append(way_out(*dict.fromkeys(each.kind.value.way_out for each in refused)))
+            again = way_out(*dict.fromkeys(each.kind.value.way_out for each in refused))
+            is_harmless = self._use is not Use.OVERWRITE
+            advice.append(again if is_harmless else again._replace(purpose=_OVERWRITING))
         raise refusal.advising(*filter(None, advice))
 
     def admit(self, notices: Iterable[Notice], keys: KeySet = ALL_KEYS) -> None:
@@ -117,11 +119,10 @@ class Verdict:
         relevant = [each for each in notices if each.keys & keys]
         self.check(relevant)
         for each in relevant:
-            if (sentence := str(each)) in self._told:
+            if each in self.notices:
                 continue
-            self._told.add(sentence)
-            self.notices.append(each)
-            option = each.kind.value.way_out
+            self.notices[each] = None
+            sentence, option = str(each), each.kind.value.way_out
             if each.level in _REFUSED[self._use] and isinstance(option, Overrule):
                 self.overruled[option, sentence] = None
                 continue

@@ -240,11 +240,5 @@ class Kind(Enum):
         RangesFailedError,
     )
 
-    # Restores.
-
-    # TEMPORARY: each use gets a kind of its own.
-    UNTYPED_DOUBT = Rule(Level.LEFT_OUT, "incomplete", "{text}")
-    UNTYPED_GAPS = Rule(Level.LEFT_OUT, "gaps", "{text}")
-
     def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
         return getattr, (Kind, self.name)

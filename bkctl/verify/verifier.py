@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.errors import CorruptionError, StorageError, UsageError, seen_from
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup, find_log, read_log_meta
 from bkctl.pitr.log.base import usable_bases
@@ -396,7 +396,7 @@ class Verifier:
         try:
             chain = chains.chain_of(backup)
         except UsageError as e:
-            why = str(e).removeprefix(f"{self._storage.url}: ")
+            why = seen_from(e, self._storage.url)
             is_alone = isinstance(open_backup(self._storage, name), RootBackupDir)
             needs_base = backup.facts.base or (backup.facts.br_tables and not is_alone)
             return [Finding(META_NAME, None, why)] if needs_base else [], (), NO_KEYS
@@ -407,7 +407,7 @@ class Verifier:
             self._checks.coverage(chain[:-1])
         except (CorruptionError, UsageError) as e:
             # A base with a corrupt report, or with a cached summary, is listed as complete.
-            why = f"its base backup is not usable: {str(e).removeprefix(f'{self._storage.url}: ')}"
+            why = f"its base backup is not usable: {seen_from(e, self._storage.url)}"
             return findings or [Finding(META_NAME, None, why)], (), NO_KEYS
         try:
             coverage = self._checks.coverage(chain)

@@ -268,7 +268,7 @@ def _choose_base(
     base = _with_reached(storage, BaseBackup(0, "", f"a full backup, because {reason}"), candidates)
     if warning and not damage:
         return _with_warnings(base, warning)
-    return _with_warnings(base, *_damage_warning(damage, base))
+    return _with_warnings(base, *_damage_warning(damage, base, is_doubted=False))
 
 
 def _jitter(full_every: int, interval: float) -> float:

@@ -253,7 +253,8 @@ def _advise(ctx: typer.Context, to: str, report: ExportReport) -> None:
     """Print the command that exports what is readable in the failed key ranges of `report`."""
     kinds = {failure.kind for failure in report.failures}
     values: dict[str, object] = {"allow_minority": True} if NOT_LEADER in kinds else {}
-    if is_damaged := any(failure.is_damage for failure in report.failures):
+    is_damaged = any(failure.is_damage for failure in report.failures)
+    if is_damaged or KeyIsLockedError.kind in kinds:
         values[Flag.SKIP_DAMAGED] = True
     if any(not ctx.params[name] for name in values):
         if not report.is_planned:  # An export cannot be resumed with other settings.

@@ -90,7 +90,7 @@ class HistorySources(OptionGroup, frozen=True):
         Option(
             "--allow-gaps",
             callback=only_if_given,
-            help="Leave out the keys that the source does not have, list them, and exit with 8.",
+            help="Read what the source has despite gaps, list their keys, and exit with 8.",
         ),
     ] = False
     skip_damaged: Annotated[

@@ -12,6 +12,7 @@ from bkctl.commands.framework.config_file import is_typed, typed_config
 from bkctl.commands.runtime.remedies import PARAMS
 from bkctl.errors import BACKUP_ARGUMENT, Advice, BkctlError
 from bkctl.repository.backupmeta.names import LATEST
+from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.shell import shell_command
 
 
@@ -58,7 +59,7 @@ def advised_command(ctx: Any, advice: Advice) -> str | None:
     if added - declared.keys() or (name == ctx.info_name and words(values) == words(typed)):
         return None
     config = ["--config", str(path)] if (path := typed_config(ctx)) else []
-    return shell_command([name, *words(values), *config])
+    return shell_command([name, *words(values), *config, *["--redact"] * redaction.is_on()])
 
 
 def _with_backup_argument(

@@ -17,9 +17,11 @@ from bkctl.errors import UsageError
 from bkctl.history.model import History, KeyHistory, Schemas, Version
 from bkctl.history.sources.omissions import Omissions
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
@@ -39,6 +41,7 @@ from bkctl.tidb.schema.meta_reader import (
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.user_data import private
+from bkctl.verdict.decision import is_doubt
 from bkctl.verdict.kinds import Flag, Kind
 from bkctl.verdict.notice import Message, Notice, routine
 
@@ -76,6 +79,8 @@ def backup_history(
         open_chain(storage, at=ts, store_id=store_id, cipher=cipher, tables=tables)
         for ts in (start_ts, end_ts)
     )
+    if new.end_ts <= old.end_ts and (name := _incomplete_successor(new, end_ts)):
+        new = open_chain(storage, name, cipher=cipher)
     _check_comparable(storage.url, old, new)
     omissions = omissions or Omissions()
     with contextlib.ExitStack() as stack:
@@ -96,6 +101,21 @@ def backup_history(
         yield history
 
 
+def _incomplete_successor(chain: ChainReader, end_ts: int | None) -> str | None:
+    """Return the newest later backup of the same data, which may lack writes."""
+    if chain.catalog is None:
+        return None
+    own = series_key(chain.catalog.chains.find(chain.backups[-1]))
+    later = (
+        each.name
+        for each in reversed(chain.catalog.chains.oldest_first)
+        if each.is_whole
+        and series_key(each) == own
+        and chain.end_ts < (each.facts.end_ts or 0) <= (end_ts or MAX_TS)
+    )
+    return next(later, None)
+
+
 def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
     metas = old.newest[1], new.newest[1]
     if any(meta.is_raw_kv for meta in metas):
@@ -104,9 +124,10 @@ def _check_comparable(url: str, old: ChainReader, new: ChainReader) -> None:
             "keys with bkctl scan"
         )
     if new.end_ts <= old.end_ts:
+        skipped = "".join(f". Note that {each}" for each in filter(is_doubt, new.warnings))
         raise UsageError(
             f"{url}: no backup ends within the time range, so there is nothing to compare with "
-            f"{_describe(old)}; specify a wider time range, or a log backup with --log"
+            f"{_describe(old)}; specify a wider time range, or a log backup with --log{skipped}"
         )
     if len({meta.cluster_id for meta in metas} - {0}) > 1:
         raise UsageError(

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError
+from bkctl.errors import CancelledError, CorruptionError, StorageError, UsageError, seen_from
 from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.local_files import LocalFileCache
 from bkctl.mvcc.check.entry_bounds import EntryBounds
@@ -251,7 +251,7 @@ class FileFetcher:
         except UnreadableFileError as e:
             return self._damaged(planned, e.FINDING)
         except CorruptionError as e:
-            return self._damaged(planned, str(e).removeprefix(f"{planned.shown_name}: "))
+            return self._damaged(planned, seen_from(e, planned.shown_name))
         except OSError as e:
             raise write_failure(
                 path, "the local copy of a backup file cannot be written", e

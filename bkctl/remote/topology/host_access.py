@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from bkctl.errors import BkctlError
+from bkctl.errors import BkctlError, seen_from
 from bkctl.process import processes
 from bkctl.remote.topology.protocol import StorageAccess
 from bkctl.storage.base import TransientError, UnavailableError
@@ -197,7 +197,7 @@ def _reach(spec: StorageSpec) -> tuple[_Reach, str]:
             storage.stat(_OBJECT)
     except BkctlError as e:
         error = e.__cause__ if isinstance(e.__cause__, TransientError) else e
-        problem = str(error).removeprefix(f"{spec.display}: ").removeprefix(f"{_OBJECT}: ")
+        problem = seen_from(error, spec.display, _OBJECT)
         if isinstance(error, TransientError):
             return _Reach.BUSY if error.is_answer else _Reach.NO_ANSWER, problem
         return _Reach.REFUSED if isinstance(error, UnavailableError) else _Reach.FAILED, problem

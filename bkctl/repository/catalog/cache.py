@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 _BACKUPS, _LISTS = f"{CACHE_FOLDER}/backups", f"{CACHE_FOLDER}/lists"
 # A change of what any entry means needs a new value, so that each release ignores the other's.
-_FORMAT = b"bkctl cache 3"
+_FORMAT = b"bkctl cache 4"
 # Smaller metadata is as quick to read as its cache entries.
 _MIN_METADATA_BYTES = 10 << 10
 _MAX_ENTRY_BYTES = 64 << 20

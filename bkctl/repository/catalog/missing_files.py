@@ -13,7 +13,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, seen_from
 from bkctl.repository.catalog.listing import open_backup, open_summarized
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, ObjectInfo, Storage, read_many
@@ -53,7 +53,7 @@ def find_unreadable_file(storage: Storage, backup: BackupSummary) -> str:
     try:
         read_many(probe, (each for each in files if each.may_be_denied or each is files[0]))
     except DeniedError as e:
-        return str(e).removeprefix(f"{storage.url}: ")
+        return seen_from(e, storage.url)
     return ""
 
 

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.errors import CorruptionError, DamagedBackupError, UsageError, seen_from
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.chain_coverage import ChainHole, ChainSoFar
@@ -120,7 +120,7 @@ class RestoreChecks:
                 with suppress(CorruptionError):  # A verification reports it.
                     load_chain(self.storage, [backup]).check_key(cipher)
         except UsageError as e:
-            return str(e).removeprefix(f"{self.storage.url}: ")
+            return seen_from(e, self.storage.url)
         return ""
 
     def plaintext(
@@ -147,7 +147,7 @@ class RestoreChecks:
         try:
             return gap_refusal(self.coverage(chain).holes)
         except (CorruptionError, UsageError) as e:
-            return str(e).removeprefix(f"{self.storage.url}: ")
+            return seen_from(e, self.storage.url)
 
     def _note(self, found: Iterable[BackupSummary]) -> Catalog:
         if found := list(found):

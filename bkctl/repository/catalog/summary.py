@@ -31,7 +31,14 @@ from msgspec.structs import replace
 from bkctl.codec.json_struct import decode
 from bkctl.codec.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
-from bkctl.errors import CorruptionError, ReadError, StorageError, UnknownFormatError, UsageError
+from bkctl.errors import (
+    CorruptionError,
+    ReadError,
+    StorageError,
+    UnknownFormatError,
+    UsageError,
+    seen_from,
+)
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.backup_dir.directory import DELETED_FIELD, FULL_REPORT_NAME, BackupDir
@@ -644,7 +651,7 @@ def _read_run(backup_dir: BackupDir, read_claim: Callable[[], bytes | None]) -> 
             run.remark = run.report_damage = f"{FULL_REPORT_NAME} is missing or corrupt"
     except CorruptionError as e:
         run.remark = run.remark or str(e)
-        run.report_damage = str(e).removeprefix(f"{backup_dir.where}: ")
+        run.report_damage = seen_from(e, backup_dir.where)
     return run
 
 
@@ -1041,8 +1048,8 @@ def summarize_unreadable(backup_dir: BackupDir, error: DeniedError | ReadError) 
     facts = _facts_from_run(report, claim)
     if isinstance(error, UnknownFormatError) and not facts.mode:
         mode = "txn" if error.end_ts else "log" if error.start_ts else ""
-        times = (error.start_ts, error.end_ts or None) if mode else (None, None)
-        facts = BackupFacts(mode, *times, cluster_id=error.cluster_id or None)
+        start_ts, end_ts = (error.start_ts, error.end_ts or None) if mode else (None, None)
+        facts = BackupFacts(mode, start_ts, end_ts, cluster_id=error.cluster_id or None)
     if not facts.mode:
         with unusable:
             facts = _facts_from_meta(MetaTotals(backup_dir), None, None)

@@ -122,11 +122,6 @@ class ReadGate:
         if unsure and (missing := missing_data(summary)) and not any(minority_regions(chain, keys)):
             self.verdict.admit([Notice(Kind.MISSING_WRITES, {"missing": missing}, unsure)])
 
-    def doubt(self, event: str, message: str) -> None:
-        """TEMPORARY: each caller gets a kind of its own."""
-        kind = Kind.UNTYPED_GAPS if event == "gaps" else Kind.UNTYPED_DOUBT
-        self.verdict.admit([Notice(kind, {"text": message})])
-
     def origin_fields(self) -> dict[str, object]:
         """Return the non-empty JSON fields `unauthenticated` and `renamed`."""
         renamed = [

@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError, seen_from
 from bkctl.keys import KeyRange
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.mvcc.format.keys import MAX_TS, split_versioned
@@ -83,7 +83,7 @@ def describe_damage(backup_dir: BackupDir, file: BackupFile, cipher: Cipher | No
             for offset in range(0, stored.size, _CHUNK):
                 digest.update(_StoredFile(stored).read_at(offset, _CHUNK))
         except (CorruptionError, StorageError) as e:
-            return str(e).removeprefix(f"{file.name}: ")
+            return seen_from(e, file.name)
     return "" if digest.digest() == file.sha256 else "the file's SHA-256 does not match backupmeta"
 
 

@@ -24,10 +24,11 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.restore.cluster.preflight import Layout, Reader
-from bkctl.restore.plan import RestorePlan
+from bkctl.restore.plan import RestorePlan, to_export
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END, string_key, table_prefix
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -100,7 +101,10 @@ class TableIds(Struct, frozen=True):
         says what to run if the cluster is empty and the restore lacks the schemas.
         """
         if problem := self._problem(pd, layout, advise):
-            raise UsageError(problem)
+            refusal = UsageError(problem)
+            if self.is_counter_lost:
+                refusal.advising(to_export(Flag.SKIP_DAMAGED, Flag.ALLOW_GAPS))
+            raise refusal
 
     def check_again(self, pd: PdClient, layout: Layout) -> None:
         """Repeat the check for table ID collisions after the data has been restored.

@@ -19,7 +19,7 @@ from pathlib import Path
 from msgspec import Struct
 from rocksdict import IngestExternalFileOptions, Options, Rdict
 
-from bkctl.errors import BkctlError, CorruptionError, StorageError
+from bkctl.errors import BkctlError, CorruptionError, StorageError, seen_from
 from bkctl.process.files.access import FOLDER_MODE
 from bkctl.process.files.reads import IO_ERRNOS, exists
 from bkctl.process.files.sync import sync_directory_at
@@ -202,7 +202,7 @@ def ingest_named(
                 try:
                     store.ingest(family, [path])
                 except CorruptionError as e:
-                    what = str(e).removeprefix(f"{store.path}: ").removeprefix("Corruption: ")
+                    what = seen_from(e, store.path).removeprefix("Corruption: ")
                     what = what.replace(str(path), "the file")
                     return RefusedFile(shown_name, what)
         raise

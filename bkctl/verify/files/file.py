@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, seen_from
 from bkctl.mvcc.check.entry_bounds import EntryBounds
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
@@ -153,7 +153,7 @@ class PairCheck:
         try:
             plain = plain_reader(reader, file, self._cipher)
         except CorruptionError as e:
-            self._add_finding(file, str(e).removeprefix(f"{file.name}: "))
+            self._add_finding(file, seen_from(e, file.name))
         else:
             self._check_records(file, plain)
 

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
-from bkctl.errors import CorruptionError, StorageError
+from bkctl.errors import CorruptionError, StorageError, seen_from
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts
 from bkctl.mvcc.format.write import parse_write
 from bkctl.pitr.log.backup import AFTER_ALL_KEYS, LogBackup, read_log_meta
@@ -385,7 +385,7 @@ class LogChecker:
                 self._report(LOG_DATA_FOLDER, e)
 
     def _report(self, name: str, error: CorruptionError, min_ts: int = 0) -> None:
-        what = str(error).removeprefix(f"{self._backup_dir.where}: ").removeprefix(f"{name}: ")
+        what = seen_from(error, self._backup_dir.where, name)
         self._add(name, what, min_ts)
 
     def _add(self, name: str, what: str, min_ts: int) -> None:

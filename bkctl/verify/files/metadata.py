@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, seen_from
 from bkctl.repository.backup_dir.directory import (
     FILES_NAME,
     FULL_REPORT_NAME,
@@ -155,7 +155,7 @@ def _finding(error: CorruptionError, backup_dir: BackupDir, name: str) -> Findin
 
 def _without_location(error: CorruptionError, backup_dir: BackupDir, name: str) -> str:
     """Return an error's message without the backup location and file name at its start."""
-    return str(error).removeprefix(f"{backup_dir.where}: ").removeprefix(f"{name}: ")
+    return seen_from(error, backup_dir.where, name)
 
 
 def _check_report(meta: BackupMeta, report: Report) -> Iterator[Finding]:

@@ -103,7 +103,7 @@ class Scene:
         request = ReplayRequest(BackupChoice(spec, "base", at, gate=gate), select_keys(None))
         log = self._open().salvaging(salvage) if salvage else self._open()
         with replaying(request, log, self.cluster) as replay:
-            self.warnings, self.notices = replay.warnings, gate.verdict.notices
+            self.warnings, self.notices = replay.warnings, list(gate.verdict.notices)
             with open_storage(replay.storage) as storage:
                 uncertain = open_chain(storage, replay.name, None).uncertain(ALL_KEYS)
             self.uncertain = KeySet.of(each.keys for each in uncertain)
