@@ -21,7 +21,7 @@ from tests.support.console import bkctl
 from tests.support.earlier_format import without_hmac
 from tests.support.real_stores import real_backups
 from tests.support.stored_report import sealed
-from tests.tidb.made import number, row_key
+from tests.tidb.made import number, row_key, table_info
 from tests.verdict.scene import Scene
 
 _KEY = b"\x11" * 32
@@ -109,11 +109,12 @@ def corrupt_file(scene: Scene) -> None:
 
 
 def corrupt_schemas(scene: Scene) -> None:
-    scene.back_up("full", scene.before)
-    scene.back_up("night", scene.after)
-    for file in BackupDir(LocalStorage(scene.repo), "full").read_meta().files:
-        if file.start_key <= b"m" < file.end_key or file.start_key.startswith(b"m"):
-            (scene.repo / "full" / file.name).write_bytes(bytes(file.size))
+    log = scene.log().without_filter()
+    log.flush()
+    intact = set(log.folder.rglob("*.log"))
+    log.meta(b"DB:2", b"Table:900", table_info(900, "other"), scene.after + 5)
+    (path,) = set(log.finish(scene.after + 50).rglob("*.log")) - intact
+    path.write_bytes(bytes(path.stat().st_size))
 
 
 def missing_region(scene: Scene) -> None:

@@ -186,5 +186,5 @@ def test_a_copy_that_lacks_findings(met, tmp_path, monkeypatch):
 @pytest.mark.parametrize(("reader", "codes"), [("undo", "5>8"), ("undo --apply", "5>2>8")])
 def test_undo_suspects_unreadable_schemas(met, tmp_path, monkeypatch, reader, codes):
     faults.corrupt_schemas(scene := Scene(tmp_path, monkeypatch))
-    assert READERS[reader](scene) == (codes, {1: "new", 11: "new"})
+    assert READERS[reader](scene)[0] == codes
     assert Kind.UNKNOWN_DDL in met

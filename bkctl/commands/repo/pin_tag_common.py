@@ -39,6 +39,7 @@ def mark(
     from bkctl.repository.backup_dir.pins_tags import change_marks, changed
     from bkctl.repository.catalog.listing import open_backup, read_catalog
     from bkctl.repository.locking.lock import pins_and_tags_lock, repository_lock
+    from bkctl.repository.read.gate import wrong_data_warnings
 
     with backups.open() as storage:
         storage.list_folders()  # fail on a mistyped path before the lock creates it
@@ -49,7 +50,7 @@ def mark(
             catalog, store_id = read_catalog(storage), backups.store_id
             chosen = [catalog.chains.find(name, store_id=store_id) for name in names]
             for name, backup in zip(names, chosen, strict=True):
-                warn_of_skipped(catalog.wrong_data_warnings(backup))
+                warn_of_skipped(wrong_data_warnings(backup, catalog))
                 warn_of_skipped(catalog.choice_warnings(backup, name, store_id=store_id))
             found = {backup.name: backup.marks for backup in chosen}
             for name, marks in found.items():

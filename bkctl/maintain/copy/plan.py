@@ -16,6 +16,7 @@ from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.read.gate import wrong_data_warnings
 from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec
 from bkctl.verdict.kinds import Kind
@@ -211,7 +212,7 @@ def _latest_warnings(catalog: Catalog, request: CopyRequest) -> tuple[Message, .
     if LATEST not in request.names:
         return catalog.access_warnings
     latest = catalog.chains.find(LATEST, store_id=request.store_id)
-    wrong = catalog.wrong_data_warnings(latest)
+    wrong = wrong_data_warnings(latest, catalog)
     return wrong + catalog.choice_warnings(latest, store_id=request.store_id)
 
 

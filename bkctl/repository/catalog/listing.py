@@ -242,17 +242,6 @@ class Catalog(Struct, frozen=True):
             *(each for each in unread if each not in map(str, skipped)),
         )
 
-    def wrong_data_warnings(self, chosen: BackupSummary) -> tuple[str, ...]:
-        """Return a warning of wrong data, for a command that does not read the backup's keys."""
-        difference = self.chains.difference(chosen)
-        wrong = (f"an earlier check found wrong data in {difference}",) if difference else ()
-        if not wrong and (later := self.chains.corrected_by(chosen)):
-            wrong = (
-                f"backup {chosen.name} may have wrong data: the later backup {later.name} has "
-                "found that their chain differed from TiKV, and no import explains that",
-            )
-        return wrong
-
     def findings_lost_with(self, removed: Collection[str]) -> dict[str, list[OpenFinding]]:
         """Return, by subject, what only the `removed` backups record against the others."""
         sources = {each.facts.sha256: each for each in self.backups if each.facts.sha256}

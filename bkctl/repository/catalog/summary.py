@@ -215,6 +215,7 @@ class BackupFacts(Struct, frozen=True):
     confirmed: float = 0.0
     confirmed_changes: float | None = None
     difference: str = ""
+    is_undecided: bool = False
     ends_chain: bool = False
     doubts_bases: bool = False
     sample_failure: str = ""
@@ -972,6 +973,7 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         confirmed=confirmation.share,
         confirmed_changes=confirmation.changes_share,
         difference=confirmation.difference,
+        is_undecided=confirmation.is_undecided,
         ends_chain=confirmation.ends_chain,
         doubts_bases=confirmation.doubts_bases,
         sample_failure=confirmation.sample_failure,

@@ -20,6 +20,7 @@ from bkctl.repository.catalog.file_stats import (
 )
 from bkctl.repository.catalog.listing import open_summarized, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.read.gate import wrong_data_warnings
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError, Storage
@@ -102,7 +103,7 @@ def inspect_backup(storage: Storage, name: str, store_id: int | None = None) -> 
         table_format=table_format,
         format_remark=remark,
         tables=None if summary.facts.trust is Trust.PUBLIC else named_tables(backup_dir, meta),
-        warnings=catalog.wrong_data_warnings(summary)
+        warnings=wrong_data_warnings(summary, catalog)
         + catalog.choice_warnings(summary, name, store_id=store_id),
     )
 

@@ -197,47 +197,60 @@ def findings_of(spec: StorageSpec, chain: LoadedChain, catalog: Catalog | None) 
     """Return what checks have recorded against a chain in `spec`, whose `catalog` may be known."""
     stored = _stored(chain)
     catalog = catalog_of(spec, stored[0], catalog)
-    if not (found := list(_findings(chain, stored, catalog))):
-        return []
-    alternative = {"alternative": _alternative(chain.summary(stored[-1]), catalog)}
-    return [replace(each, values={**each.values, **alternative}) for each in found]
-
-
-def _findings(
-    chain: LoadedChain, stored: Sequence[LoadedBackup], catalog: Catalog
-) -> Iterator[Notice]:
-    """Yield what is recorded against the `stored` backups, which are the first ones of `chain`."""
-    hashes = [each.stored.sha256 for each in stored]
+    found: list[Notice] = []
     for number, backup in enumerate(stored):
-        for found in _own_findings(backup, catalog, is_newest=backup is stored[-1]):
+        own = list(_recorded(backup.name, backup.stored.sha256, catalog, backup is stored[-1]))
+        if (confirmed := backup.report and backup.report.confirmation) and confirmed.difference:
+            own.insert(0, _difference(backup.name, confirmed.difference, confirmed.is_undecided))
+        for each in own:
             # The keys that a later backup has in full are not read from this one.
             replaced = KeySet.of(k for e in chain.links[number + 1 :] for k in e.in_full.ranges)
-            yield replace(found, keys=found.keys - replaced)
-    for later in (each for each in catalog.backups if each.facts.doubts_bases):
-        line = [each.facts.sha256 in hashes for each in catalog.chains.ancestry(later)]
-        if any(line) and not line[0]:
-            yield Notice(Kind.CHAIN_DIFFERED, {"backup": stored[-1].name, "later": later.name})
-            return
+            found.append(replace(each, keys=each.keys - replaced))
+    found += _by_later_backup(stored[-1].name, [each.stored.sha256 for each in stored], catalog)
+    return found and _with_alternative(found, chain.summary(stored[-1]), catalog)
 
 
-def _own_findings(backup: LoadedBackup, catalog: Catalog, *, is_newest: bool) -> Iterator[Notice]:
-    def notice(keys: KeySet, what: str, is_certain: bool) -> Notice:
-        kind = Kind.WRONG_DATA if is_certain else Kind.UNDECIDED_DIFFERENCE
-        return Notice(kind, {"backup": backup.name, "finding": what}, keys)
+def wrong_data_warnings(chosen: BackupSummary, catalog: Catalog) -> tuple[str, ...]:
+    """Return the first of those findings, for a command that does not load the backup's chain."""
+    chain, found = list(catalog.chains.ancestry(chosen)), list[Notice]()
+    for each in chain:
+        if each.facts.difference:
+            found.append(_difference(each.name, each.facts.difference, each.facts.is_undecided))
+        found += _recorded(each.name, each.facts.sha256, catalog, each is chosen)
+    found += _by_later_backup(chosen.name, [each.facts.sha256 for each in chain], catalog)
+    return tuple(map(str, found and _with_alternative(found[:1], chosen, catalog)))
 
-    if (found := backup.report and backup.report.confirmation) and found.difference:
-        yield notice(ALL_KEYS, found.difference, not found.is_undecided)
-    for summary in catalog.backups:
-        if summary.facts.sha256 != backup.stored.sha256:
-            continue
+
+def _difference(name: str, what: str, is_undecided: bool, keys: KeySet = ALL_KEYS) -> Notice:
+    kind = Kind.UNDECIDED_DIFFERENCE if is_undecided else Kind.WRONG_DATA
+    return Notice(kind, {"backup": name, "finding": what}, keys)
+
+
+def _recorded(name: str, sha256: bytes, catalog: Catalog, is_newest: bool) -> Iterator[Notice]:
+    """Yield the findings of the backup whose backupmeta has this hash, under any name."""
+    for summary in (each for each in catalog.backups if each.facts.sha256 == sha256):
         if summary.name in catalog.suspects:
-            yield Notice(Kind.UNREADABLE_FINDINGS, {"backup": backup.name})
+            yield Notice(Kind.UNREADABLE_FINDINGS, {"backup": name})
         for each in summary.findings:
             if each.kind is FindingKind.LOG and summary.facts.br_tables is not None:
                 continue  # TiKV itself has written br's backup, so the log is what lacks data.
             if each.is_difference or (is_newest and each.kind is FindingKind.ROWS):
-                is_certain = each.kind is FindingKind.STORE and not each.is_undecided
-                yield notice(KeySet((each.keys,)), each.message, is_certain)
+                is_undecided = each.is_undecided or each.kind is not FindingKind.STORE
+                yield _difference(name, each.message, is_undecided, KeySet((each.keys,)))
+
+
+def _by_later_backup(name: str, hashes: Sequence[bytes], catalog: Catalog) -> Iterator[Notice]:
+    """Yield the doubt of a later backup about the chain whose backups have these `hashes`."""
+    for later in (each for each in catalog.backups if each.facts.doubts_bases):
+        line = [each.facts.sha256 in hashes for each in catalog.chains.ancestry(later)]
+        if any(line) and not line[0]:
+            yield Notice(Kind.CHAIN_DIFFERED, {"backup": name, "later": later.name})
+            return
+
+
+def _with_alternative(found: list[Notice], backup: BackupSummary, catalog: Catalog) -> list[Notice]:
+    alternative = {"alternative": _alternative(backup, catalog)}
+    return [replace(each, values={**each.values, **alternative}) for each in found]
 
 
 def _alternative(backup: BackupSummary, catalog: Catalog) -> str:
