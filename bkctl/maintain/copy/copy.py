@@ -156,6 +156,7 @@ class _Copier:
         if plan.has_records:
             copy_adoptions(self._source, self._target, plan.backups)
             record_adoptions(self._target, plan.adopted)
+            records.add_clones(plan.markers)
         with PrivateFolder(_FOLDER, self._request.work_dir) as folder:
             rate = self._request.rate_limit
             bucket = rate and TokenBucket(RateLimit(rate, folder / "rate"))

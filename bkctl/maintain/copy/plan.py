@@ -13,6 +13,7 @@ from bkctl.errors import OutageError, ReadError, UsageError
 from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME, REPORT_NAME
 from bkctl.repository.catalog.checks import FindingKind
+from bkctl.repository.catalog.clones import is_marked
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
 from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
@@ -69,6 +70,7 @@ class CopyPlan(Struct, frozen=True):
     - `adopted`: the selected backups that the key shows to be adopted.
     - `has_records`: whether the records of checks are readable in both repositories.
     - `unreadable`: the names of the backups that need another key or a newer bkctl.
+    - `markers`: the clone markers from which the target knows that a cluster was replaced.
     """
 
     backups: tuple[BackupSummary, ...]
@@ -81,6 +83,7 @@ class CopyPlan(Struct, frozen=True):
     adopted: tuple[BackupSummary, ...] = ()
     has_records: bool = True
     unreadable: frozenset[str] = frozenset()
+    markers: frozenset[str] = frozenset()
 
     @property
     def missing(self) -> tuple[BackupSummary, ...]:
@@ -147,6 +150,7 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         source, target, copies, {each.name for each in present}, warnings.append
     )
     adopted = catalog.adoptions.entries
+    has_replaced = any(each.is_clone and not _is_newcomer(catalog, each) for each in chosen)
     bases = [(backup.name, catalog.chains.base_of(backup)) for backup in chosen]
     known = tuple((name, base.name) for name, base in bases if base is not None)
     return CopyPlan(
@@ -160,7 +164,13 @@ def make_copy_plan(request: CopyRequest, source: Storage, target: Storage) -> Co
         tuple(each for each in chosen if each.facts.adoption_id in adopted),
         not (catalog.checks_error or copies.checks_error),
         frozenset(e.name for e in catalog.backups if catalog.chains.needs_key_or_release(e)),
+        catalog.clones - copies.clones if has_replaced else frozenset(),
     )
+
+
+def _is_newcomer(catalog: Catalog, backup: BackupSummary) -> bool:
+    """Return whether a backup is of a clone, as opposed to the owner or a replaced cluster."""
+    return backup.is_clone and is_marked(catalog.clones, backup.facts.cluster_id, backup.sites)
 
 
 def _doubts(catalog: Catalog, chosen: Iterable[BackupSummary]) -> Iterator[Notice]:
@@ -232,17 +242,16 @@ def _all(
     catalog: Catalog, request: CopyRequest
 ) -> tuple[tuple[BackupSummary, ...], tuple[tuple[str, str], ...]]:
     """Return (finished backups that can be copied, (name, reason) for each backup that cannot)."""
+    clones = {each.name for each in catalog.backups if _is_newcomer(catalog, each)}
     if request.store_id is not None:
         catalog = catalog.of_store(request.store_id)
     # The target would not know a clone's backups, so they are copied only as bases.
-    has_clones = any(each.is_clone for each in catalog.backups)
-    own = (each for each in catalog.backups if has_clones and not each.is_clone)
-    needed = {base.name for each in own for base in catalog.chains.ancestry(each) if base.is_clone}
+    own = (each for each in catalog.backups if clones and each.name not in clones)
+    clones -= {base.name for each in own for base in catalog.chains.ancestry(each)}
     finished = [
         backup
         for backup in catalog.chains.oldest_first
-        if backup.state is not BackupState.UNFINISHED
-        and (not backup.is_clone or backup.name in needed)
+        if backup.state is not BackupState.UNFINISHED and backup.name not in clones
     ]
     if not finished:
         of_requested_store = (

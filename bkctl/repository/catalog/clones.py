@@ -39,9 +39,16 @@ def has_taken_over(backups: Iterable[BackupSummary]) -> bool:
 
 def has_lapsed(originals: Iterable[BackupSummary], ts: int) -> bool:
     """Return whether the job that took `originals` has missed two runs, and two days, by `ts`."""
-    times = sorted(each.as_of for each in originals)[-_RECENT_RUNS:]
-    period = median_low([later - earlier for earlier, later in pairwise(times)] or [_DAY])
-    return not times or 2 * (ts - times[-1]) > 5 * max(period, _DAY)
+    runs: list[int] = []
+    for end in sorted((each.as_of for each in originals), reverse=True):
+        # The backups of one night, such as those of several stores, are one run.
+        if not runs or runs[-1] - end >= _DAY // 2:
+            runs.append(end)
+    pauses = [later - earlier for later, earlier in pairwise(runs[:_RECENT_RUNS])]
+    period = max(median_low(pauses or [0]), _DAY)
+    # A job may rest on weekends. Its last pause does not count, because that can be the failover.
+    weekend = min(max(pauses[1:], default=0), 3 * _DAY)
+    return not runs or 2 * (ts - runs[0]) > max(5 * period, 2 * weekend + _DAY)
 
 
 def with_clones_marked(

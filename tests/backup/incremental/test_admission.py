@@ -201,3 +201,34 @@ def test_weekly_original_keeps_its_repository(site: Site) -> None:
     assert site.night("prod")[0] == 0
     site.time += 5 * 86400
     assert (site.night("copy")[0], site.owner()) == (2, "prod")
+
+
+def test_weekly_original_with_several_backups_a_night_keeps_its_repository(site: Site) -> None:
+    site.create("copy", CLUSTER_ID + 1)
+    for names in ("prod", "copy"), ("prod",):
+        site.time += (7 - len(names)) * 86400
+        assert site.night("prod")[0] == 0
+        for name in names:
+            site.time += 60
+            assert site.back_up(name)[0] == 0
+    site.time += 4 * 86400
+    assert (site.night("copy")[0], site.owner()) == (2, "prod")
+
+
+def test_original_that_pauses_on_weekends_keeps_its_repository(site: Site) -> None:
+    site.create("copy", CLUSTER_ID + 1)
+    site.time += 86400
+    assert [site.night(name)[0] for name in ["copy"] + ["prod"] * 5] == [0] * 6
+    site.time += 1.75 * 86400
+    assert (site.night("copy")[0], site.owner()) == (2, "prod")
+
+
+def test_copy_keeps_the_backups_of_a_replaced_original(site: Site) -> None:
+    returned_once(site, has_same_id=False)
+    site.time += 2 * 86400
+    assert site.night("new")[0] == 0
+    offsite = site.root / "offsite"
+    assert bkctl("copy", site.root / "repo", offsite).code == 0
+    names = [{e.parent.name for e in own.glob("*/backupmeta")} for own in (site.at[1], offsite)]
+    site.at = "--storage", offsite
+    assert (names[1], site.owner()) == (names[0], "new")
