@@ -137,3 +137,18 @@ def test_a_backup_on_a_disk_that_was_unmounted_on_the_first_night_opens(tmp_path
     site.backup("new", 20, *KEY)
     (tmp_path / "unmounted").rename(tmp_path / "disk")
     assert [site.scan("old").code, adopt(site, "old").code, site.scan("old").code] == [8, 0, 0]
+
+
+def test_a_merge_of_a_refused_chain_stays_refused(site):
+    host = copy.copy(site)
+    host.repo = site.repo.with_name("host")
+    host.backup("base", 8)
+    host.backup("planted", 7, "--incremental")
+    for name in "base", "planted":
+        shutil.move(host.repo / name, site.repo)
+    refused = site.run("merge", "planted", "--wait-others", "1m", *KEY)
+    assert (refused.code, KEY[3] in refused.stderr) == (5, False)
+    assert "Add your --crypter.key to the following. To continue" in refused.stderr
+    line = "merge", "planted", "--name", "merged", "--overrule", "findings", *KEY
+    assert site.run(*line).code == 8
+    assert (site.scan("merged").code, site.restore("merged").code) == (8, 5)

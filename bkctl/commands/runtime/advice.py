@@ -25,9 +25,23 @@ def naming_commands(ctx: Any) -> Iterator[None]:
         commands = [(each, advised_command(ctx, each)) for each in advice_of(e)]
         e.advice = tuple(each for each, command in commands if command)
         if steps := [f"{each.purpose}, run: {command}" for each, command in commands if command]:
+            secrets = ", ".join(_options_with_secrets(ctx))
+            note = secrets and f"Add your {secrets} to the following. "
             # A full stop would become part of the command.
-            e.args = (f"{str(e).rstrip('.')}. {' ; '.join(steps)}",)
+            e.args = (f"{str(e).rstrip('.')}. {note}{' ; '.join(steps)}",)
         raise
+
+
+def _options_with_secrets(ctx: Any) -> Iterator[str]:
+    """Yield the typed options that an advised command lacks, or has only in a masked form."""
+    from bkctl.storage.spec import MASK
+
+    values = ctx.meta[PARAMS]
+    for name, each in inspect.signature(ctx.command.callback).parameters.items():
+        if name in values and is_typed(ctx, name):
+            whole, shown = (arguments_of([each], values, unmasked=e) for e in ([name], []))
+            if whole != shown and (not shown or MASK in "".join(shown)):
+                yield whole[0]
 
 
 def advice_of(error: BaseException | None) -> tuple[Advice, ...]:

@@ -207,7 +207,7 @@ def read_chain(
         loaded.keyspaces,
         loaded.links[-1].contents,
         bool(catalog.chains.doubt(backups[-1])),
-        _first_finding(gate.verdict, Level.WRONG),
+        _first_finding(gate.verdict, Level.FORGED, Level.WRONG),
         _first_finding(gate.verdict, Level.SUSPECTED),
         tuple(sorted(gate.verdict.minority)),
     )
@@ -296,9 +296,9 @@ def _check_families(files: Sequence[LayeredFile], known: Sequence[str]) -> Itera
             yield Finding(file.planned.shown_name, None, problem)
 
 
-def _first_finding(verdict: Verdict, level: Level) -> str:
-    """Return the first finding of `level` for the report, without another backup's name."""
-    for each in (each for each in verdict.notices if each.level is level):
+def _first_finding(verdict: Verdict, *levels: Level) -> str:
+    """Return the first finding of `levels` for the report, without another backup's name."""
+    for each in (each for each in verdict.notices if each.level in levels):
         values = {**each.values, "alternative": ""}
         return unmarked(str(Notice(each.kind, values))).rstrip(". ")
     return ""
