@@ -11,7 +11,7 @@ from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.keys import describe_key
-from bkctl.user_data import private, private_key
+from bkctl.user_data import HIDDEN, private, private_key
 from bkctl.verify.rows.report import (
     CounterFinding,
     FaultExample,
@@ -242,4 +242,4 @@ def _quoted(name: str) -> str:
 
 
 def _id(value: int) -> int | str:
-    return redaction.MARK if redaction.is_on() else value
+    return HIDDEN if redaction.is_on() else value

@@ -11,9 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from bkctl.ui.terminal.printable import printable
-from bkctl.user_data import HIDDEN, private, private_key, redacted, unmarked
+from bkctl.user_data import HIDDEN, private_key, redacted, unmarked
 
-MARK = HIDDEN
 # A report's `digest` includes the first keys of a range's segments.
 _USER_FIELDS = frozenset(
     {"start_key", "end_key", "key", "last_key", "primary", "digest", "filter", "statement"}
@@ -51,11 +50,6 @@ def shown(message: str, *, is_secret: bool = False) -> str:
 def key_in_hex(raw_key: bytes) -> str:
     """Return a key in upper-case hexadecimal, or `?` if redaction is on and it is not empty."""
     return text(private_key(raw_key))
-
-
-def names(listed: Sequence[str]) -> Sequence[str]:
-    """Return the table names, or a `?` for each if redaction is on."""
-    return [text(private(name)) for name in listed]
 
 
 def document(value: Any, name: str = "", *, is_secret: bool = False) -> Any:
