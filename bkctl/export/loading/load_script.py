@@ -423,7 +423,7 @@ def _table_commands(
         report = _command("lacks", f"table {table.full_name}: {problem}.")
         yield f'{{ [ "${variable}" = 1 ] || {report}; }}'
     if table.unfinished:
-        yield _command("differs", f"{table.unfinished}.")
+        yield _command("differs", f"{unmarked(table.unfinished)}.")
     yield from _changed_values(table, files, is_csv=is_csv)
 
 
