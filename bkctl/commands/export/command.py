@@ -23,7 +23,7 @@ from bkctl.commands.framework.declare import notify, required
 from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.store_choice import overridden_options, with_defaults
 from bkctl.commands.options.topology import pd_of_topology, remote_workers
-from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.parsing.storage_url import for_readable_data, parse_storage_option
 from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.advice import advised_command
@@ -258,8 +258,7 @@ def _advise(ctx: typer.Context, to: str, report: ExportReport) -> None:
         values[Flag.SKIP_DAMAGED] = True
     if any(not ctx.params[name] for name in values):
         if not report.is_planned:  # An export cannot be resumed with other settings.
-            place, *query = to.partition("?")
-            values |= {"to": f"{place.rstrip('/')}-readable{''.join(query)}", "resume": None}
+            values |= {"to": for_readable_data(to), "resume": None}
         advice = Advice("To get the readable data", values)
         log.error("notice", f"{advice.purpose}, run: {advised_command(ctx, advice)}")
     if is_damaged and not report.backups:

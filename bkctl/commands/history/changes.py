@@ -19,10 +19,11 @@ from bkctl.commands.history.sources import HistorySources, open_history, open_re
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.table_filter import table_filter
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
-from bkctl.commands.parsing.storage_url import parse_storage_option
+from bkctl.commands.parsing.storage_url import for_readable_data, parse_storage_option
+from bkctl.commands.runtime.advice import advice_of
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.commands.runtime.verdict import current_verdict
-from bkctl.errors import GcPassedError, UsageError, missing_library
+from bkctl.errors import BkctlError, GcPassedError, StorageError, UsageError, missing_library
 from bkctl.history.sources.omissions import Omissions
 from bkctl.keys import ALL_KEYS
 from bkctl.ui.reports.changes import describe_ddl, print_transactions, print_transactions_json
@@ -117,7 +118,10 @@ def changes(
     chosen_format = _check_format(row_format, to, as_json=output.json)
     spec = None if to is None else _check_destination(to, sources)
     omissions = Omissions(current_verdict())
-    with _opened(sources, start_ts, selection, omissions) as history:
+    with (
+        _advising_new_destination(to, spec),
+        _opened(sources, start_ts, selection, omissions) as history,
+    ):
         from bkctl.history.model import Audits
 
         if isinstance(history, Audits):
@@ -133,8 +137,7 @@ def changes(
         # With --txn, the gaps that matter depend on the commit times, which only the read finds.
         if not selection.txns:
             _admit_gaps(history, selected, is_read=False)
-        found: dict[int, int] = {}
-        batches = _read(history, selected, selection, raw_key, found, omissions)
+        batches = _read(history, selected, selection, raw_key, omissions)
         if chosen_format is None:
             _list_transactions(history, batches, ddl, sources, omissions, as_json=output.json)
         else:
@@ -149,10 +152,23 @@ def changes(
                     history, batches, ddl, chosen_format, spec, sources, omissions, output.json
                 )
         admit_notes(history.notes)
-        if commits := sorted(found.values()):
-            _admit_gaps(history, selected, commits, is_read=False)
-        _admit_gaps(history, selected, commits, is_read=True)
         log_cross_check()
+
+
+@contextlib.contextmanager
+def _advising_new_destination(to: str | None, spec: StorageSpec | None) -> Iterator[None]:
+    """Change --to in the commands that an error advises, if the block has left files there."""
+    from bkctl.storage.url import open_storage
+
+    try:
+        yield
+    except BkctlError as e:
+        if to is not None and spec is not None and (advice := advice_of(e)):
+            with contextlib.suppress(StorageError), open_storage(spec) as storage:
+                if next(storage.list(), None) is not None:
+                    other = {"to": for_readable_data(to)}
+                    e.advice = tuple(one._replace(values={**one.values, **other}) for one in advice)
+        raise
 
 
 @contextlib.contextmanager
@@ -291,14 +307,13 @@ def _read(
     tables: Sequence[PhysicalTable],
     selection: Selection,
     key: bytes | None,
-    found: dict[int, int],
     omissions: Omissions,
 ) -> Iterator[ChangeBatch]:
-    """Yield the selected changes, and add the commit timestamp of each --txn to `found`."""
+    """Yield the selected changes, and then admit their gaps, before the output is complete."""
     from bkctl.history.changes import IncomparableError, read_changes
     from bkctl.repository.backup_dir.table_scope import keys_of_ids
 
-    txns = selection.txns
+    txns, found = selection.txns, dict[int, int]()
     for table in tables:
         try:
             for batch in read_changes(history, table, txns, key):
@@ -310,6 +325,9 @@ def _read(
     if txns - found.keys():  # A gap may be the reason.
         _admit_gaps(history, tables, is_read=False)
     selection.check_found(found.keys(), history.end_ts)
+    if commits := sorted(found.values()):
+        _admit_gaps(history, tables, commits, is_read=False)
+    _admit_gaps(history, tables, commits, is_read=True)
 
 
 def _list_transactions(

@@ -21,6 +21,12 @@ if TYPE_CHECKING:
 _REMOTE = re.compile(r"[^/]+@[^/]+:|\w[\w.-]*:[/~]|\[[^/]+\]:|[A-Za-z][\w.-]*:([A-Za-z]|$)|\\\\")
 
 
+def for_readable_data(url: str) -> str:
+    """Return a destination beside `url`, for the command that gets what a failed run could not."""
+    place, *query = url.partition("?")
+    return f"{place.rstrip('/')}-readable{''.join(query)}"
+
+
 def parse_storage_option(url: str, meta_cipher: Cipher | None = None) -> StorageSpec:
     """Parse a storage URL and warn about ignored parameters. Raise UsageError if it is invalid."""
     from bkctl.storage.url import parse_storage

@@ -118,7 +118,6 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
 
 def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     from bkctl.keys import KeyRange
-    from bkctl.repository.read.lost_keys import advising_skip_damaged
 
     options.check()
     options, remote = with_target_hosts(ctx, options)
@@ -144,8 +143,7 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
         if into is not None:
             _check_stores(into)
             check = partial(_check_cluster, options, into, server)
-        with advising_skip_damaged(is_set=request.skips_damaged):
-            request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
+        request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))

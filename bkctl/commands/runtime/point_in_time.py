@@ -13,8 +13,6 @@ from bkctl.commands.runtime.cross_check import keep_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import CorruptionError
 from bkctl.ui.terminal import log
-from bkctl.verdict.decision import way_out
-from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
@@ -27,7 +25,7 @@ def replayed(
     options: LogOptions,
     request: ReplayRequest,
     *,
-    skips_damaged: bool | None,
+    skips_damaged: bool,
     pd: str | None = None,
     tls: Tls | None = None,
     progress: str = "none",
@@ -36,13 +34,13 @@ def replayed(
 
     The result has the requested keys at the requested time, as far as the command's verdict admits
     their gaps. The cluster at `pd` is used to detect gaps, if it wrote the log. `skips_damaged` is
-    the value of --skip-damaged, or None if the command cannot take that option.
+    the value of --skip-damaged.
     """
     from bkctl.maintain.fetch.progress import FetchProgress
     from bkctl.pitr.log.damage import LogSalvage
-    from bkctl.pitr.log.part_reader import DamagedLogError
     from bkctl.pitr.replay.backup import replaying
     from bkctl.pitr.replay.witnesses import running_cluster
+    from bkctl.repository.read.lost_keys import advising_skip_damaged
     from bkctl.ui.progress.transfer import TransferLine
 
     def show(step: str, files: int, total_files: int, size: int, total_size: int) -> None:
@@ -64,15 +62,11 @@ def replayed(
             closing(TransferLine(progress)) as line,
             options.open() as log_backup,
             running_cluster(pd, tls, log_backup) as cluster,
+            advising_skip_damaged(is_set=skips_damaged),
         ):
             salvage = LogSalvage()
             view = log_backup.salvaging(salvage) if skips_damaged else log_backup
-            try:
-                replay = stack.enter_context(replaying(request, view, cluster))
-            except DamagedLogError as e:
-                if skips_damaged is False:
-                    e.advising(way_out(Flag.SKIP_DAMAGED))
-                raise
+            replay = stack.enter_context(replaying(request, view, cluster))
         for message in salvage.warnings:
             log.warning("note", message)
         warn_of_skipped(replay.warnings)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import typer
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
+from bkctl.commands.framework.config_file import is_typed
 from bkctl.ui.terminal import log
 from bkctl.verdict.decision import Use, Verdict
 from bkctl.verdict.kinds import Flag, Overrule, WayOut
@@ -24,9 +25,12 @@ def current_verdict() -> Verdict:
     if (ctx := get_current_context(silent=True)) is None:
         return Verdict()
     if _VERDICT not in ctx.meta:
-        allowed: list[WayOut] = [each for each in Flag if ctx.params.get(each)]
+        use = _use(ctx)
+        given = (each for each in Flag if use is not Use.OVERWRITE or is_typed(ctx, each))
+        # A setting that is meant for backups must not let wrong data replace live rows.
+        allowed: list[WayOut] = [each for each in given if ctx.params.get(each)]
         allowed += map(Overrule, ctx.params.get("overrule") or ())
-        ctx.meta[_VERDICT] = Verdict(allowed, _use(ctx), log.tell_once)
+        ctx.meta[_VERDICT] = Verdict(allowed, use, log.tell_once)
     verdict: Verdict = ctx.meta[_VERDICT]
     return verdict
 

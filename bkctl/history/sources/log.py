@@ -35,7 +35,13 @@ from bkctl.history.model import (
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
 from bkctl.pitr.log.backup import LogBackup
-from bkctl.pitr.log.base import missing_writes, open_base, recovery_point, replay_start
+from bkctl.pitr.log.base import (
+    missing_writes,
+    open_base,
+    readable_schemas,
+    recovery_point,
+    replay_start,
+)
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
@@ -51,13 +57,13 @@ from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
 from bkctl.user_data import private, private_key
-from bkctl.verdict.decision import Verdict, way_out
-from bkctl.verdict.kinds import Flag
+from bkctl.verdict.decision import Verdict
 from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:
@@ -101,18 +107,19 @@ def log_history(
     log.check_covers(start_ts, end_ts)
     log = log.checked_by(storage).needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
-    with contextlib.closing(ChainValues(storage, chain)) as values, log.spooling(work_dir) as view:
-        try:
-            times = start_ts, end_ts
-            history = _LogHistory(storage, chain, values, view, *times, work_dir, cluster, verdict)
-            if repository is not None:
-                history.use_workers(repository)
-            admit(history, chain)
-            yield history
-        except DamagedBackupError as e:
-            if not e.advice:
-                e.advising(way_out(Flag.SKIP_DAMAGED))
-            raise
+    with (
+        contextlib.closing(ChainValues(storage, chain)) as values,
+        log.spooling(work_dir) as view,
+        readable_schemas(chain, log, work_dir) as with_schemas,
+        advising_skip_damaged(),
+    ):
+        history = _LogHistory(
+            storage, chain, with_schemas, values, view, start_ts, end_ts, work_dir, cluster, verdict
+        )
+        if repository is not None:
+            history.use_workers(repository)
+        admit(history, chain)
+        yield history
 
 
 def _whole_tables(keys: KeySet) -> KeySet:
@@ -130,6 +137,7 @@ class _LogHistory:
         self,
         storage: Storage,
         chain: ChainReader,
+        with_schemas: ChainReader,
         values: ChainValues,
         log: LogBackup,
         start_ts: int,
@@ -138,11 +146,13 @@ class _LogHistory:
         cluster: Witness | None,
         verdict: Verdict,
     ) -> None:
-        self._admit = verdict.admit
+        self._admit, self._with_schemas = verdict.admit, with_schemas
         self._chain, self._values, self._log, self._work_dir = chain, values, log, work_dir
         self.start_ts, self.end_ts = start_ts, end_ts
         self._replay_start = replay_start(chain, log)
-        base = LogBaseChain(storage, chain, values, lambda needed: self.schemas(needed)[1])
+        base = LogBaseChain(
+            storage, chain, values, lambda needed: self.schemas(needed)[1], (), with_schemas
+        )
         window = LogWindow(log, self._replay_start, end_ts, work_dir)
         self._gaps = GapFinder(window, base, cluster)
         self._without_base: set[int | None] = set()
@@ -439,12 +449,12 @@ class _LogHistory:
 
     @cached_property
     def _schemas(self) -> SchemaReader:
-        return schema_reader_at(self._chain, self._log, self.start_ts, self._work_dir)
+        return schema_reader_at(self._with_schemas, self._log, self.start_ts, self._work_dir)
 
     @cached_property
     def _new_keys(self) -> KeySet:
         until = self._gaps.followed_jobs[1]
-        return keys_of_ids(ids_created_after(self._chain, self._log, self._work_dir, until))
+        return keys_of_ids(ids_created_after(self._with_schemas, self._log, self._work_dir, until))
 
     def _lacks_base(self, key: bytes, uncovered: KeySet) -> bool:
         """Report a gap, and return True, if `key`, which the base omits, may have an old value."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import format_ts
@@ -13,8 +16,10 @@ from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog, read_catalog_for
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_salvage import salvaging
 from bkctl.repository.read.gate import minority_regions
 from bkctl.storage.base import Storage
+from bkctl.tidb.tablecodec import SCHEMA_KEYS
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Message, Notice
 
@@ -101,6 +106,23 @@ def recovery_point(chain: ChainReader) -> int:
     if not coverage.complete_keys:
         return chain.end_ts
     return min(chain.end_ts, coverage.through.least(coverage.complete_keys))
+
+
+@contextmanager
+def readable_schemas(
+    chain: ChainReader, log: LogBackup, work_dir: Path | None
+) -> Iterator[ChainReader]:
+    """Yield `chain`, or if it has corrupt schemas and `log` skips damage, what survives of them.
+
+    That reader lacks keys, so it must not be compared with a later backup.
+    """
+    if log.salvage is None:
+        yield chain
+        return
+    with salvaging(chain, work_dir) as salvage:
+        for each in salvage.examine(SCHEMA_KEYS):
+            log.salvage.add(each.keys, "the base backup is corrupt")
+        yield salvage.schema_reader()[0] if salvage.warnings else chain
 
 
 def missing_writes(chain: ChainReader, keys: KeySet) -> list[Notice]:

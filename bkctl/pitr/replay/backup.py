@@ -24,11 +24,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import describe_ts
-from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
+from bkctl.errors import Advice, CorruptionError, DamagedBackupError, NoSuchTableError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
-from bkctl.pitr.log.base import missing_writes
+from bkctl.pitr.log.base import missing_writes, readable_schemas
 from bkctl.pitr.log.keys import NO_LOG_KEYS
+from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap, describe_table
@@ -190,8 +191,11 @@ def _open_replayer(
                 f"{NAME_PREFIX}{at}, and that name is needed for the log's changes; rename it"
             )
         try:
-            with closing(ChainValues(storage, base)) as values:
-                yield _Replayer(request, storage, base, values, window, cluster)
+            with (
+                closing(ChainValues(storage, base)) as values,
+                readable_schemas(base, log, request.work_dir) as with_schemas,
+            ):
+                yield _Replayer(request, storage, base, with_schemas, values, window, cluster)
         except DamagedBackupError:
             raise
         except CorruptionError as e:
@@ -231,21 +235,25 @@ class _Replayer:
         request: ReplayRequest,
         storage: Storage,
         base: ChainReader,
+        with_schemas: ChainReader,
         values: ChainValues,
         log: LogWindow,
         cluster: Witness | None,
     ) -> None:
         self._request, self._base, self._log = request, base, log
+        self._with_schemas = with_schemas
         has_key = request.backup.storage.has_key or log.log.keys != NO_LOG_KEYS
         self._cipher = scratch_cipher(has_key)
         self._is_of_br = base.chain.links[-1].is_of_tables
-        br_tables = base.tables() if self._is_of_br else []
+        has_lost_keys = with_schemas is not base and not has_meta_keys(with_schemas)
+        listed = with_schemas.tables() if self._is_of_br or has_lost_keys else []
+        self._uses_backupmeta = self._is_of_br or bool(listed)
+        br_tables = listed if self._is_of_br else []
         log.log.prefetch(log.start_ts, log.end_ts, SCHEMA_KEYS)
-        self._schemas = schemas_after(base, br_tables, log)
+        self._schemas = schemas_after(with_schemas, listed, log)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
-        self._finder = GapFinder(
-            log, LogBaseChain(storage, base, values, lambda _: tables, br_tables), cluster
-        )
+        chain = LogBaseChain(storage, base, values, lambda _: tables, br_tables, with_schemas)
+        self._finder = GapFinder(log, chain, cluster)
         self._in_base = base.coverage.complete_keys
         self._created = self._finder.new_keys(self._in_base)
         self._new = self._created - self._in_base
@@ -279,7 +287,7 @@ class _Replayer:
     def write(self, parent: Path) -> ReplayedBackup:
         """Create the backup in a new directory below `parent`."""
         request, name, scope = self._request, f"{NAME_PREFIX}{self._log.end_ts}", self._scope()
-        wanted = request.select(self._tables)
+        wanted = self._select()
         selected = wanted & scope
         choice, base = request.backup, self._base
         read = (
@@ -329,6 +337,17 @@ class _Replayer:
         self._verdict.admit(self._finder.signs((selected & keys) - _keys_of(gaps), in_rows=True))
         keys |= _keys_of(gaps) & needed & logged
         return self._finish(parent / name, replayed, keys, selected, needed, gaps)
+
+    def _select(self) -> KeySet:
+        try:
+            return self._request.select(self._tables)
+        except NoSuchTableError:
+            if self._with_schemas is self._base:
+                raise
+            by_id = {"tables": None, "partition": None}
+            raise DamagedBackupError(
+                "--filter: no table fits this filter, but the base backup's schemas are corrupt"
+            ).advising(Advice("To export the rows by table ID", by_id, "export")) from None
 
     def _admit(self, gaps: Iterable[LogGap]) -> None:
         self._verdict.admit(gap.notice for gap in gaps if not self._is_rebuilt(gap))
@@ -463,7 +482,7 @@ class _Replayer:
                 )
         unlogged = (selected & self._in_base) - LOGGED_KEYS
         for keys in unlogged.ranges:
-            if next(self._base.pairs(keys.start_key, keys.end_key), None):
+            if next(self._with_schemas.pairs(keys.start_key, keys.end_key), None):
                 own = KeySet((keys,))
                 yield LogGap(
                     own, f"keys {own} do not belong to TiDB, so the log does not have them"
@@ -501,10 +520,10 @@ class _Replayer:
     def _table_notes(self, folder: Path, base: BackupMeta, selected: KeySet) -> TableNotes | None:
         """Return the TiDB table metadata for the temporary backup's backupmeta, if it needs any.
 
-        Schemas are included only if br took the base backup, which then has no TiDB meta keys.
+        Schemas are included only if the base's come from its backupmeta too.
         """
         collations = base.tables.new_collations if base.tables else ""
-        if not self._is_of_br:
+        if not self._uses_backupmeta:
             return TableNotes(new_collations=collations) if collations else None
         schemas = schema_messages(self._schemas, self._tables, selected)
         return write_schemas(folder, schemas, self._schemas.policies(), collations, self._cipher)

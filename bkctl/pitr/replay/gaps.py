@@ -101,7 +101,8 @@ class LogBaseChain(Struct, frozen=True, dict=True):
     """The backup chain onto which a log is replayed, and its repository.
 
     `tables` returns the table definitions at a time after the chain's end. `br_tables` has the
-    definitions in backupmeta if br took the backup.
+    definitions in backupmeta if br took the backup. `with_schemas` is read for the meta keys, if
+    those of `chain` may be corrupt.
     """
 
     storage: Storage
@@ -109,6 +110,7 @@ class LogBaseChain(Struct, frozen=True, dict=True):
     values: ChainValues
     tables: Tables
     br_tables: Sequence[TableInfo] = ()
+    with_schemas: ChainReader | None = None
 
     def records(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the chain's meta keys in `[start, end)`."""
@@ -116,7 +118,7 @@ class LogBaseChain(Struct, frozen=True, dict=True):
 
     @cached_property
     def _records(self) -> Records:
-        return base_records(self.chain)
+        return base_records(self.with_schemas or self.chain)
 
 
 class GapFinder:
