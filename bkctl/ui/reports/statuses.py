@@ -153,7 +153,8 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
             "the log cannot be restored, because no intact backup of its cluster ends in it; take "
             "a backup now"
         )
-    yield from (f"a restore of the log's end is refused: {each}" for each in log.gaps[:_MAX_SHOWN])
+    for each in log.gaps[:_MAX_SHOWN]:
+        yield f"a restore of the log's end is refused or may lack rows: {each}"
     if log.obstacle:
         yield f"cannot check that the log's end can be restored: {log.obstacle}"
     yield from filter(None, [log.range.stall_warning(status.now)])
