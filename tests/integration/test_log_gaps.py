@@ -5,8 +5,14 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.clients.kv.transaction import Transaction
+from bkctl.clients.pd import PdClient
+from bkctl.clients.tikv import StoreClient
+from bkctl.codec.tso import compose
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.tools import bkctl, br, run_bkctl
+from tests.integration.tools import bkctl, br, log_checkpoint, run_bkctl
+from tests.support.br.log_migrations import all_metadata
+from tests.support.br.table_backups import row_key
 from tests.support.integration.logged_cluster import DB, Site
 
 pytestmark = pytest.mark.cluster
@@ -118,12 +124,12 @@ def test_a_task_with_a_filter(cluster, tmp_path):
 
         site.export("old_index", 0)
         for table in tables[1:]:
-            assert f"may lack writes to table `{DB}`.`{table}`" in site.export(table, 2)
+            assert f"may lack writes to table `{DB}`.`{table}`" in site.export(table, 8)
         listed = run_bkctl("changes", *site.source, "--txn", txn, exit_code=8)
         assert f"{DB}.empty_key" in listed.stderr
         assert f"{DB}.empty_key" in site.undo(txn, code=8)
         # Only PD knows that the task observes a table without writes.
-        site.export("old_auto", 2)
+        site.export("old_auto", 8)
         words = *site.source, "--pd", cluster.pd, "--filter", f"{DB}.old_auto"
         bkctl("export", *words, "--to", tmp_path / "quiet")
         said = site.undo(txn, *site.after_gc(txn), "--filter", f"{DB}.*", code=8)
@@ -132,3 +138,31 @@ def test_a_task_with_a_filter(cluster, tmp_path):
         renamed = "--filter", f"{DB}.old_index", "--rename", f"{DB}.old_index={DB}.copy"
         bkctl("restore", *site.source, "--at", txn + (1000 << 18), *site.target, *renamed)
         assert site.sql.run("SELECT id FROM copy USE INDEX (k) WHERE k = 7") == [(b"7",)]
+
+
+def test_a_rollback_during_a_pause_leaves_no_sign(cluster, tmp_path):
+    """TiKV's scan after a pause skips rollbacks, so the log has a value that never ends."""
+    with logged(cluster, tmp_path) as site, PdClient(cluster.pd) as pd:
+        site.back_up()
+        table_id = site.sql.number(
+            "SELECT tidb_table_id FROM information_schema.tables "
+            f"WHERE table_schema = '{DB}' AND table_name = 'old_key'"
+        )
+
+        def has_value() -> bool:
+            files = all_metadata(tmp_path / "log").values()
+            parts = (part for each in files for group in each.file_groups for part in group.parts)
+            return any((part.table_id, part.cf) == (table_id, "default") for part in parts)
+
+        changes = [(row_key(table_id, 99), bytes(1000))]
+        transaction = Transaction(StoreClient(pd), pd.tso(), changes, 1)
+        transaction.prewrite()
+        cluster.wait_for("the flush of the value", has_value)
+        br(cluster, "log", "pause", "--task-name", DB)
+        transaction.roll_back()
+        site.commit("INSERT INTO old_key VALUES (7, 7, 7)")
+        br(cluster, "log", "resume", "--task-name", DB)
+        later = site.sql.tso() + compose(45_000)
+        cluster.wait_for("the log's checkpoint", lambda: log_checkpoint(tmp_path / "log") > later)
+        assert "warning" not in site.export("old_key", 0)
+        run_bkctl("verify", *site.source)
