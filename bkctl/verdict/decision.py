@@ -77,7 +77,7 @@ class Verdict:
         use: Use = Use.DELIVER,
         tell: Callable[[Notice], None] = lambda notice: None,
     ) -> None:
-        self._allowed, self._use, self._tell = frozenset(allowed), use, tell
+        self._allowed, self.use, self._tell = frozenset(allowed), use, tell
         self.notices: dict[Notice, None] = {}
         """The admitted notices."""
         self.overruled: dict[tuple[Overrule, str], None] = {}
@@ -94,7 +94,7 @@ class Verdict:
         """Return whether `notice` stops this command."""
         if notice.level is Level.UNREADABLE:
             return True
-        return notice.level in _REFUSED[self._use] and not self.allows(notice.kind.value.way_out)
+        return notice.level in _REFUSED[self.use] and not self.allows(notice.kind.value.way_out)
 
     def check(self, notices: Iterable[Notice], keys: KeySet = ALL_KEYS) -> None:
         """Raise the refusal if one of the `notices` that concern `keys` stops this command."""
@@ -107,7 +107,7 @@ class Verdict:
         advice = [first.advice]
         if first.level is not Level.UNREADABLE:
             again = way_out(*dict.fromkeys(each.kind.value.way_out for each in refused))
-            is_harmless = self._use is not Use.OVERWRITE
+            is_harmless = self.use is not Use.OVERWRITE
             advice.append(again if is_harmless else again._replace(purpose=_OVERWRITING))
         raise refusal.advising(*filter(None, advice))
 
@@ -123,7 +123,7 @@ class Verdict:
                 continue
             self.notices[each] = None
             sentence, option = str(each), each.kind.value.way_out
-            if each.level in _REFUSED[self._use] and isinstance(option, Overrule):
+            if each.level in _REFUSED[self.use] and isinstance(option, Overrule):
                 self.overruled[option, sentence] = None
                 continue
             if is_doubt(each):

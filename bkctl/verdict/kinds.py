@@ -172,7 +172,8 @@ class Kind(Enum):
         Level.LEFT_OUT,
         "scope",
         "using backup {chosen}. Backup {backup} is of another cluster that has recently been "
-        "backed up here, such as a clone or a successor; specify the backup that you mean by name",
+        "backed up here, such as a clone or a successor; specify the backup that you mean by "
+        "name, or delete the other cluster's backups",
     )
     COPY_LACKS_FINDINGS = Rule(
         Level.LEFT_OUT,

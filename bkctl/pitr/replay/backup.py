@@ -60,6 +60,7 @@ from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
 from bkctl.user_data import private
+from bkctl.verdict.decision import Use
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Message, Notice
 
@@ -389,11 +390,13 @@ class _Replayer:
         gaps = [gap for gap in gaps if not self._is_rebuilt(gap)]
         proven = (gap for gap in gaps if gap.kind is Kind.LOG_GAP)
         omitted = _keys_of(gap for gap in proven if gap.index or self._request.omits_gaps)
+        # The base backup lacks these tables, so they have only the log's rows.
+        baseless = (_keys_of(gaps) & LOGGED_KEYS) - self._in_base - self._new
+        if self._verdict.use is Use.OVERWRITE:  # That would delete all of their older live rows.
+            omitted |= baseless
         wanted = needed - omitted
         empty = _keys_of(rebuilt) & wanted
-        # The base backup lacks these tables, so they have only the log's rows.
-        baseless = (_keys_of(gaps) & wanted & LOGGED_KEYS) - self._in_base - self._new
-        in_full = (wanted & self._new) | empty | baseless
+        in_full = (wanted & (self._new | baseless)) | empty
         changed = (wanted & self._in_base) - empty
         files = self._complete(folder, replayed, ((changed | in_full) - empty) & keys)
         uncertain = changed - base.coverage.through.keys

@@ -57,6 +57,7 @@ class Refused(Struct, frozen=True):
     error: str
     text: str
     remedy: str = ""
+    advice: tuple[errors.Advice, ...] = ()
 
     @classmethod
     def of(cls, error: BkctlError) -> Refused:
@@ -65,11 +66,12 @@ class Refused(Struct, frozen=True):
         The reply names the exception's nearest class that is defined in `bkctl.errors`.
         """
         known = (each.__name__ for each in type(error).__mro__ if _own_error(each.__name__))
-        return cls(next(known, "BkctlError"), error.problem, error.remedy)
+        return cls(next(known, "BkctlError"), error.problem, error.remedy, error.advice)
 
     def as_error(self, where: str = "") -> BkctlError:
         """Rebuild the exception, with the remote machine's name `where` before its message."""
-        return (_own_error(self.error) or BkctlError)(f"{where}{self.text}", remedy=self.remedy)
+        kind = _own_error(self.error) or BkctlError
+        return kind(f"{where}{self.text}", remedy=self.remedy).advising(*self.advice)
 
 
 def _own_error(name: str) -> type[BkctlError] | None:
