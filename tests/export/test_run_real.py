@@ -74,7 +74,8 @@ def test_regions_without_quorum_require_allow_minority(tmp_path: Path) -> None:
 def test_rawkv_export_has_exactly_the_visible_pairs(tmp_path: Path) -> None:
     (store,) = unpack("rawkv-v2", tmp_path / "stores")
     refused = export(tmp_path / "out", "--db", store, code=2)
-    assert "has only RawKV data and no transactional data; add --raw" in refused.stderr
+    assert "has only RawKV data and no transactional data" in refused.stderr
+    assert "--raw" in refused.stderr.partition("run: bkctl export ")[2].split()
     export(tmp_path / "out", "--db", store, "--raw", *AS_STORED)
     assert pairs_in(tmp_path / "out") == raw_pairs("rawkv-v2")
 

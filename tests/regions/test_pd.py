@@ -12,6 +12,7 @@ from bkctl.regions.pd import RegionReader
 from bkctl.regions.plan import make_plan
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.regions.region_map import RegionMap
+from bkctl.user_data import unmarked
 from tests.regions.maps import REGION_LISTS
 from tests.support.generated_stores import generated_stores
 from tests.support.soak import rounds
@@ -156,7 +157,7 @@ def test_dumped_keys_are_upper_case_hex() -> None:
 def test_a_bad_field_is_named_with_its_region(changes: dict[str, object], field: str) -> None:
     with pytest.raises(RegionMapError, match=rf"^map\.json: .*{field}") as caught:
         parse_one(**changes)
-    assert str(caught.value).isprintable()
+    assert unmarked(str(caught.value)).isprintable()
 
 
 @pytest.mark.parametrize("field", ["id", "start_key", "end_key"])

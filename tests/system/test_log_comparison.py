@@ -25,6 +25,7 @@ from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.inline_execution import inline
 from tests.support.oracles import require_shared
+from tests.support.pitr.scenes import allowing_gaps
 from tests.support.real_stores import real_backups, require_real, truth
 from tests.support.soak import IS_SOAK, rounds
 from tests.support.ssh_hosts import SshHosts
@@ -121,7 +122,7 @@ def test_a_read_finds_no_difference_from_an_intact_log(real: Real, tmp_path: Pat
         real.back_up(tmp_path / "chain", "after_split_and_index", "--incremental")
         take(tmp_path / "chain/after_split_and_index", repo / "after_split_and_index")
     at = real.moments["end"] - compose(5000)  # before the recovery point of that backup
-    choice = BackupChoice(StorageSpec("local", str(repo)), base, at)
+    choice = BackupChoice(StorageSpec("local", str(repo)), base, at, gate=allowing_gaps())
     request = ReplayRequest(choice, select_keys(None))
     for _ in ("compared", "recorded"):
         with replaying(request, open_log(LocalStorage(real.log))) as replay:

@@ -423,4 +423,4 @@ def test_a_copy_names_the_file_that_fails(site, tmp_path, monkeypatch):
     (site.repo / "old/report.json").unlink()
     monkeypatch.setattr(each, "copy_file", lambda *_: "is missing")
     with pytest.raises(StorageError, match=r"tags\.json is missing"):
-        each._copy_report_and_tags()
+        each._copy_optional(["report.json", "tags.json"])

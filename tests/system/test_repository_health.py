@@ -272,7 +272,7 @@ def test_all_commands_agree_on_latest_and_a_scheduled_check_covers_each_chain(si
     assert site.run("pin", "latest", "--json").document["backups"][0]["name"] == "incr"
     assert site.run("merge", "--dry-run", "--json").document["merged_from"] == ["full", "incr"]
     bkctl("copy", site.repo, tmp_path / "copy", "latest")
-    assert sorted(os.listdir(tmp_path / "copy")) == ["full", "incr"]
+    assert sorted(os.listdir(tmp_path / "copy")) == [".bkctl-checks", "full", "incr"]  # adoptions
     assert site.run("verify", "--level", "deep").code == 0
     site.flip("tables")
     assert (site.run("verify", "latest").code, site.run("verify").code) == (0, 5)

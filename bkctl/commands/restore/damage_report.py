@@ -5,13 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from bkctl.commands.restore.ways_out import tell_how_to_salvage
+from typer.main import get_current_context  # type: ignore[attr-defined]
+
+from bkctl.commands.runtime.advice import advised_command
 from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.user_data import private, unmarked
+from bkctl.verdict.decision import way_out
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.repository.read.lost_keys import Loss
@@ -21,6 +25,9 @@ if TYPE_CHECKING:
     from bkctl.verify.files.file import Finding
 
 _MAX_SHOWN = 50
+
+FIT_ADVICE = "bkctl.fit_advice"
+"""The key in `Context.meta` of the function that fits advice to the mode of the restore."""
 
 
 def warn_of_damage(request: RestoreRequest, plan: RestorePlan) -> None:
@@ -66,7 +73,10 @@ def report_corruption(
 
     record_corrupt_files(request.backup.storage, ((each.file, each.what) for each in findings))
     if findings and not (request.skips_damaged or any(map(is_in_metadata, findings))):
-        tell_how_to_salvage(values)
+        ctx, advice = get_current_context(), way_out(Flag.SKIP_DAMAGED)
+        advice = ctx.meta[FIT_ADVICE](advice._replace(values={**advice.values, **values}))
+        command = advised_command(ctx, advice)
+        log.info("notice", f"the backup is corrupt. {advice.purpose}, run: {command}")
 
 
 def ranges_document(plan: RestorePlan) -> dict[str, object]:

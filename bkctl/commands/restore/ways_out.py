@@ -7,42 +7,32 @@ data. Their way out is an export, and a restore into a new directory.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING
 
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
-from bkctl.commands.runtime.advice import advice_of, advised_command
+from bkctl.commands.restore.damage_report import FIT_ADVICE
+from bkctl.commands.runtime.advice import advice_of
 from bkctl.errors import Advice, BkctlError
-from bkctl.ui.terminal import log
-from bkctl.verdict.decision import way_out
 from bkctl.verdict.kinds import Flag, Overrule
 
 if TYPE_CHECKING:
     from bkctl.commands.restore.options import RestoreOptions
 
-_OPTIONS = "bkctl.restore_options"
-
 
 @contextmanager
 def fitting_advice(options: RestoreOptions) -> Iterator[None]:
     """Replace the advice of an error in the block by what works with `options`."""
-    get_current_context().meta[_OPTIONS] = options
+    get_current_context().meta[FIT_ADVICE] = partial(_fitted, options=options)
     try:
         yield
     except BkctlError as e:
         e.advice = tuple(_fitted(each, options) for each in advice_of(e))
         raise
-
-
-def tell_how_to_salvage(values: Mapping[str, object]) -> None:
-    """Print the command, with the option `values`, that restores what survives of the backup."""
-    ctx, advice = get_current_context(), way_out(Flag.SKIP_DAMAGED)
-    advice = _fitted(advice._replace(values={**advice.values, **values}), ctx.meta[_OPTIONS])
-    command = advised_command(ctx, advice)
-    log.info("notice", f"the backup is corrupt. {advice.purpose}, run: {command}")
 
 
 def _fitted(advice: Advice, options: RestoreOptions) -> Advice:

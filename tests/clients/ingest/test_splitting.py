@@ -48,7 +48,7 @@ def test_regions_that_pd_refuses_are_scattered_later(tmp_path, monkeypatch):
 
         monkeypatch.setattr(pd, "scatter", lambda region_ids, group: False)
         splitting.split_and_scatter(StoreClient(pd), [b"x", b"y"], warnings.append)
-        assert ["PD did not move 1 of 2" in each for each in warnings] == [True]
+        assert ["PD did not move 1 of 2" in str(each) for each in warnings] == [True]
 
 
 def test_tables_that_have_their_own_regions_are_all_scattered(tmp_path, monkeypatch):

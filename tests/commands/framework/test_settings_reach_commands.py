@@ -15,12 +15,23 @@ from tests.support.console import bkctl
 _GROUP = typer.main.get_command(app)
 _NO_SETTINGS = {"--config", "--ignore-setting", "--help-all"}
 _SELECTION = {"--start-ts", "--end-ts", "--txn", "--filter"}
+_SKIPS = "--allow-gaps", "--skip-damaged"
 # docs/configuration.md lists these, and --log and --overrule.
 _ONLY_TYPED = {
     "restore": {"--pd", "--tidb"},
-    "verify": {"--no-against"},
-    "changes": {*_SELECTION, "--format", "--to"},
-    "undo": {*_SELECTION, "--tidb", "--apply", "--overwrite", "--same-keys", "--ignore-locks"},
+    "verify": {"--no-against", "--adopt"},
+    "get": {"--allow-gaps"},
+    "scan": {"--allow-gaps"},
+    "changes": {*_SELECTION, *_SKIPS, "--format", "--to"},
+    "undo": {
+        *_SELECTION,
+        *_SKIPS,
+        "--tidb",
+        "--apply",
+        "--overwrite",
+        "--same-keys",
+        "--ignore-locks",
+    },
 }
 _VALUES = "3", "440000000000000000", "3m", "3MiB", "3%", "local:///backups", "aes128-ctr"
 

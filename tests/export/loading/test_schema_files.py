@@ -8,6 +8,7 @@ import pytest
 
 from bkctl.export.formats.sql_comments import with_client_safe_comments
 from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.user_data import unmarked
 from tests.support.export.definitions import SHOP, foreign_key, table
 from tests.tidb.made import column, index, name_of
 
@@ -60,7 +61,7 @@ def test_unsupported_indexes_and_column_types_produce_warnings() -> None:
     tables = [table("t", index_info=[columnar]), table("odd", cols=[column(1, "id"), unknown])]
     files = SchemaFiles([SHOP], tables)
     assert "fast" not in files.texts["shop.t-schema.sql"]
-    assert files.notes == [
+    assert list(map(unmarked, files.notes)) == [
         "table shop.t: the exported CREATE TABLE omits the indexes fast, because they require "
         "TiFlash; add them after the load",
         "table shop.odd: the table has a column of type 99 (a numeric type code in TiDB's "

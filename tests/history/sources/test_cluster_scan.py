@@ -161,7 +161,7 @@ def test_without_the_backup_service_the_scan_is_announced_and_shows_progress(
     [warning] = (each for each in messages if not is_routine(each))
     assert warning == messages[0]
     assert "scanning up to 20 Regions entirely" in warning
-    assert messages[-1] == "reading changes: 20 records, 19 of 20 Regions"
+    assert str(messages[-1]) == "reading changes: 20 records, 19 of 20 Regions"
 
 
 def test_finding_no_change_is_refused_once_gc_has_passed(tmp_path: Path) -> None:

@@ -189,9 +189,10 @@ def test_literal_gives_its_value_back(value):
 
 @pytest.mark.parametrize("ddl", [{20: [A]}, {20: [A], 30: [A, column(4, "b")]}])
 def test_damaged_column_that_was_dropped_is_named(ddl):
-    assert "dropped since (b)" in planned(ddl, {1: (1, 5), TXN: (1, 0)}).left_out["d.t"]
+    assert "dropped since (b)" in unmarked(planned(ddl, {1: (1, 5), TXN: (1, 0)}).left_out["d.t"])
     plan = planned(ddl, {1: (1, 5), TXN: (0, 0)})
-    assert (statements(plan), "since (b)" in plan.remaining[0][1]) == (["SET `a` = 1"], True)
+    remaining = unmarked(plan.remaining[0][1])
+    assert (statements(plan), "since (b)" in remaining) == (["SET `a` = 1"], True)
 
 
 def test_later_write_to_a_dropped_column_is_no_conflict():

@@ -15,6 +15,7 @@ from bkctl.tidb.rewrite.write_rules import LENIENT_MODE
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, ON_UPDATE_NOW, PRIMARY
 from bkctl.tidb.values import decode_column as kinds
+from bkctl.user_data import unmarked
 from tests.history.undo.world import MemoryHistory
 from tests.support.history.undo_plans import TXN, column, planned, table
 from tests.tidb import made
@@ -139,7 +140,7 @@ def test_expired_rows_are_reported(kind, interval, unit, hours, effect):
 
 def test_name_that_another_table_took_after_the_change_is_reported():
     renamed = PhysicalTable(100, [Definition(1, table()), Definition(5, table(name="old"))])
-    assert "d.t still has the change" in describe_successor(renamed, 1, {"d.old", "d.t"})
+    assert "d.t still has the change" in unmarked(describe_successor(renamed, 1, {"d.old", "d.t"}))
     assert describe_successor(renamed, 1, {"d.old"}) == ""
     assert describe_successor(renamed, 5, {"d.old", "d.t"}) == ""
 

@@ -210,7 +210,7 @@ def test_a_store_id_shared_by_clusters_requires_a_backup_name() -> None:
 def test_latest_follows_a_replaced_cluster_with_a_warning() -> None:
     repository = catalog(FULL, successor := backup("other", 0, 20, cluster_id=8))
     assert repository.resolve() == [successor]
-    assert f"specify {FULL.name}" in repository.choice_warnings(successor)[0]
+    assert f"specify {FULL.name}" in str(repository.choice_warnings(successor)[0])
 
 
 def test_the_catalog_of_one_store_includes_all_base_backups() -> None:

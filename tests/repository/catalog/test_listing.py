@@ -26,6 +26,7 @@ from bkctl.repository.read.details import inspect_backup
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.support.oracles import require_shared
+from tests.support.repository.findings import read_back
 from tests.support.repository.reports import report
 
 HASH = "ab" * 32
@@ -106,7 +107,7 @@ def test_a_failed_run_is_unfinished_and_shows_its_report(storage: LocalStorage) 
     assert details.summary.state is BackupState.UNFINISHED
     assert details.summary.facts.total_kvs == 9
     assert details.report is not None
-    assert details.report.errors == (error,)
+    assert details.report.errors == (replace(error, message=read_back(error.message)),)
     assert (details.meta, details.chain) == (None, ())
 
 

@@ -98,7 +98,7 @@ def test_a_remote_holder_is_dead_after_the_heartbeat_timeout(
     lock.acquire()
     assert 120 <= sum(clock.slept) <= 130
     assert held_by(storage).command == "test"
-    assert ["looks stale" in said[0], "took over" in said[1]] == [True, True]
+    assert ["looks stale" in str(said[0]), "took over" in str(said[1])] == [True, True]
     lock.release()
     assert storage.stat(NAME) is None
 

@@ -205,7 +205,7 @@ def test_a_waiting_run_acquires_the_lock_when_it_is_free(storage: LocalStorage) 
     ) as lock:
         lock.check()
     assert 1300 < clock.now < 1310
-    assert [line.rpartition(";")[2] for line in said] == [" waiting 600 s at most"]
+    assert [str(line).rpartition(";")[2] for line in said] == [" waiting 600 s at most"]
 
 
 @pytest.mark.thorough

@@ -19,6 +19,7 @@ from bkctl.sst.read.reader import FileReader, SstReader
 from bkctl.storage.base import UnavailableError
 from bkctl.storage.local import LocalReader, LocalStorage
 from bkctl.tidb.tablecodec import table_prefix
+from bkctl.user_data import unmarked
 from tests.support.repository.damaged_chains import Chain, flip, flip_block, key
 
 Damage = Callable[[Path], object]
@@ -119,7 +120,9 @@ def test_a_lost_range_is_described_with_its_tables() -> None:
     assert tables.of(keys) == ["shop.a", "shop.b"]
     assert tables.of(replace(keys, end_key=b"")) == ["shop.a", "shop.b", "shop.c"]
     assert tables.of(KeyRange(b"m", b"n")) == []
-    assert tables.describe(Loss(keys, "why")).startswith("tables shop.a, shop.b: keys [74")
+    assert unmarked(tables.describe(Loss(keys, "why"))).startswith(
+        "tables shop.a, shop.b: keys [74"
+    )
 
 
 def test_a_temporary_read_error_loses_nothing(

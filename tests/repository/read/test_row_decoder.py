@@ -11,6 +11,7 @@ import pytest
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.row_decoder import Row, RowReader
 from bkctl.storage.url import open_storage, parse_storage
+from bkctl.user_data import unmarked
 from examples.tikv_store import TikvStore
 from tests.support.take_backup import backup
 from tests.tidb.made import MadeTidb, column, number, row_key, row_v2
@@ -72,7 +73,7 @@ def test_corrupt_rows_leave_the_others_readable(reader: ChainReader) -> None:
 
 def test_an_unknown_column_type_is_reported(reader: ChainReader) -> None:
     found = entries(reader, "test.later")
-    assert [(each.row, each.why_not) for each in found] == [
+    assert [(each.row, unmarked(each.why_not)) for each in found] == [
         (None, "column 'v' has the unknown type 99, so bkctl cannot decode its values")
     ] * 2
 

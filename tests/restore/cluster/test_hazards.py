@@ -84,7 +84,8 @@ def test_unsafe_ingestion_into_a_cluster_in_use_is_refused(tmp_path, version, et
         command = *restore, cluster.pd_address, *RANGE, *["--into-nonempty"] * (use == "option")
         for options in (["--dry-run"], []) if kind else ():
             refused = bkctl(*command, *options)
-            assert (refused.code, f"add --overrule {kind}" in refused.stderr) == (2, True)
+            again = refused.stderr.partition("run: bkctl restore ")[2]
+            assert (refused.code, f"--overrule {kind}" in again) == (2, True)
             assert b"k" not in cluster.contents()
         done = bkctl(*command, *["--overrule", kind] * bool(kind))
         assert (done.code, cluster.contents()[b"k"]) == (8 if kind else 0, b"1"), done.stderr
@@ -153,7 +154,7 @@ def test_the_first_pd_of_6_5_is_not_asked_to_scatter(tmp_path):
         PdClient(cluster.pd_address) as pd,
     ):
         split_and_scatter(StoreClient(pd), [b"g", b"p"], warnings.append)
-    assert "can crash PD 6.5.0" in warnings[0]
+    assert "can crash PD 6.5.0" in str(warnings[0])
 
 
 @pytest.mark.parametrize(

@@ -44,9 +44,9 @@ def test_a_file_on_which_rocksdb_crashes_is_named(
     assert ended.returncode == 5, ended.stderr
     assert "b/write.sst: " in ended.stdout
     assert "rocksdb.properties" in ended.stdout
-    assert ended.stderr == (
-        "bkctl: the backup is corrupt; add --skip-damaged to save the data that can still be read\n"
-    )
+    (line,) = ended.stderr.splitlines()
+    assert line.startswith("bkctl: the backup is corrupt. To get the readable data, run: bkctl ")
+    assert "--skip-damaged" in line.split()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["repo"]
 
 

@@ -13,6 +13,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.source.locks import AskCluster, OnlineCluster, Timeout, resolve_locks
 from bkctl.source.results import LOCKED, RangeFailure, RunResult
+from bkctl.verdict.notice import routine
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.orphans import HOUR
 from tests.support.fake_cluster.placement import CLUSTER_ID
@@ -135,5 +136,7 @@ def test_locks_are_not_resolved_in_another_cluster(tmp_path: Path) -> None:
         assert cluster.locks() == {b"\x01": held}
         mine = replace(ask, cluster_id=CLUSTER_ID)
         assert mine(_locked(1)) == [None]
-        assert told == ["the cluster resolved the locks of 1 transaction abandoned by clients"]
+        assert told == [
+            routine("the cluster resolved the locks of 1 transaction abandoned by clients")
+        ]
         assert not cluster.locks()

@@ -219,8 +219,9 @@ def test_returning_region_replaces_its_older_data(cluster: Cluster, tmp_path: Pa
     repository = tmp_path / "repo"
     assert take_night(cluster, repository, HALVES, "n0").status == "ok"
     gone = take_night(cluster, repository, HALVES[:1], "n1", allow_gaps=True)
-    with pytest.raises(UsageError, match=r"n1 left out keys 6B3132 to the end.*--allow-gaps"):
+    with pytest.raises(UsageError, match=r"n1 left out keys 6B3132 to the end") as refusal:
         restored(repository, tmp_path / "refused", name="n1")
+    assert [each.values for each in refusal.value.advice] == [{"allow_gaps": True}]
     _check(cluster, repository, gone, tmp_path / "r1")
     _commit(cluster.opened, b"k20", cluster.tick(), None)
     cluster.truth[b"k20"].append((cluster.ts, None))

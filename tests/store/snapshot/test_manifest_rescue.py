@@ -67,8 +67,10 @@ def test_a_corrupt_current_file_is_a_repair(store: Path, content: bytes | None) 
     if content is not None:
         (store / "db" / "CURRENT").write_bytes(content)
     assert stores_in(store.parent) == [store]
-    with pytest.raises(BkctlError, match="--skip-damaged"):
+    with pytest.raises(BkctlError, match="CURRENT|MANIFEST") as refusal:
         Source(SourceOptions(store))
+    advised = [each.values for each in refusal.value.advice] == [{"skip_damaged": True}]
+    assert advised or "--skip-damaged" in refusal.value.remedy
     with StoreSnapshot(locate(store / "db", salvages=True), salvages=True) as view:
         assert files <= set(view.live_files())
         assert (len(view.damage.repairs), view.damage.uncertain) == (1, [])

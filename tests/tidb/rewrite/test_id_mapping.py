@@ -7,6 +7,7 @@ import pytest
 from bkctl.tidb.rewrite.compare_created import differences
 from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild, moved_parts
 from bkctl.tidb.schema.table_info import Table, read_model
+from bkctl.user_data import unmarked
 from tests.tidb.made import column, index, partitioned, table_info
 
 
@@ -52,4 +53,6 @@ def test_a_global_index_is_either_moved_or_rebuilt(
 def test_a_rebuilt_index_that_changes_its_place_is_noted(is_last: bool) -> None:
     indexes = [index(1, "g", is_global=True) | {"global_index_version": 1}, index(2, "local")]
     own = read_model(table_info(7, "t", index_info=indexes[:: -1 if is_last else 1]), "")
-    assert [each[-3:] for each in describe_reordering(own, own)] == ["'g'"] * (not is_last)
+    assert [unmarked(each)[-3:] for each in describe_reordering(own, own)] == ["'g'"] * (
+        not is_last
+    )

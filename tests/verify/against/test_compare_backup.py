@@ -16,6 +16,7 @@ from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.store.db.database import Database
+from bkctl.user_data import unmarked
 from bkctl.verify.against.compare_backup import (
     Comparison,
     compare_segment,
@@ -200,7 +201,7 @@ def test_a_file_with_unsorted_or_truncated_keys_is_a_finding(
     file = made.add("write", [put(b"a", 10)])
     stored = [[(internal(key), value) for key, value in block] for block in blocks]
     (made.folder / file.name).write_bytes(TableBuilder().build(stored))
-    assert what in compare(store, made).findings[0].what
+    assert what in unmarked(compare(store, made).findings[0].what)
 
 
 def test_a_subrange_of_a_file_with_many_blocks_is_compared_exactly(

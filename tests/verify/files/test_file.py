@@ -18,6 +18,7 @@ from bkctl.errors import CancelledError
 from bkctl.mvcc.format.keys import encode_ts, versioned_key
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.storage.local import LocalStorage
+from bkctl.user_data import unmarked
 from bkctl.verify.files.file import PairCheck, group_files_by_range
 from tests.support.backup_model import crc64
 from tests.support.generated_stores import generated_stores
@@ -47,7 +48,7 @@ def raw(tmp_path: Path) -> MadeBackup:
 
 
 def told(made: MadeBackup, **options: Any) -> list[str]:
-    return [str(finding) for finding in made.check(**options)]
+    return [unmarked(str(finding)) for finding in made.check(**options)]
 
 
 def test_a_valid_file_pair_has_no_findings(made: MadeBackup) -> None:
@@ -132,9 +133,9 @@ def test_each_invalid_record_is_reported_once_at_its_block(made: MadeBackup) -> 
         **UNCOUNTED,
     )
     found = made.check()
-    assert [finding.what[: len("the record of key 3030303037 ")] for finding in found] == [
-        f"the record of key {(b'%05d' % i).hex().upper()} " for i in sorted(late)
-    ]
+    assert [
+        unmarked(finding.what)[: len("the record of key 3030303037 ")] for finding in found
+    ] == [f"the record of key {(b'%05d' % i).hex().upper()} " for i in sorted(late)]
     offsets = [finding.offset or 0 for finding in found]
     assert offsets == sorted(offsets)
     assert offsets[0] == 0 < offsets[1] < offsets[3]
@@ -164,7 +165,7 @@ def test_keys_outside_the_files_range_are_found(
     records = [(b"z" + key, b"v") for key in keys] if is_raw else [put(key, 10) for key in keys]
     made.add("default" if is_raw else "write", records, **claims)
     [finding] = made.check()
-    assert finding.what == what
+    assert unmarked(finding.what) == what
 
 
 @pytest.mark.parametrize(
@@ -180,7 +181,7 @@ def test_keys_outside_the_files_range_are_found(
 )
 def test_counts_must_match_backupmeta(claims: dict[str, int], what: str, made: MadeBackup) -> None:
     made.add("write", [put(b"a", 10), put(b"b", 10)], **claims)
-    assert what in [finding.what for finding in made.check()]
+    assert what in [unmarked(finding.what) for finding in made.check()]
 
 
 def test_a_checksum_that_br_did_not_record_is_no_damage(raw: MadeBackup) -> None:

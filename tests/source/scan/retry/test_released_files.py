@@ -29,6 +29,7 @@ from bkctl.source.scan.retry.released_files import NewSnapshots, Renewals
 from bkctl.store.datadir.released_files import mark_released, mark_stopped
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.snapshot.space_guard import ReleaseCause, SpaceGuard
+from bkctl.verdict.notice import routine
 from examples.tikv_store import TikvStore
 from tests.support.forked import worker_ids
 from tests.support.running_store import (
@@ -129,7 +130,7 @@ def test_files_of_finished_ranges_are_released_but_primary_keys_stay(tmp_path: P
 def test_a_backup_continues_from_a_new_snapshot(tmp_path: Path) -> None:
     store = new_store(tmp_path, gc_year=2000)
     report, notes = released_once(store)
-    assert ["taking a new snapshot" in note for note in notes] == [True]
+    assert ["taking a new snapshot" in str(note) for note in notes] == [True]
     assert_exact(report, store)
 
 
@@ -208,7 +209,7 @@ def test_a_release_while_opening_or_planning_brings_a_new_snapshot(
     release_in(monkeypatch, run, "prepare_lock_resolution")
     release_in(monkeypatch, new_snapshots, "open_for_retry")
     report, notes = disturbed(store, 0, lambda _: None)
-    assert notes == ["released; taking a new snapshot"] * 4
+    assert notes == [routine("released; taking a new snapshot")] * 4
     assert_exact(report, store)
 
 
@@ -234,7 +235,7 @@ def test_a_release_while_table_names_are_looked_up_brings_a_new_snapshot(
     monkeypatch.setattr(schema_lookup, "scan_plan", lambda *_, **__: results.pop())
     store = new_store(tmp_path, gc_year=2000)
     report, notes = disturbed(store, 0, lambda _: None, read_window=lambda _: (b"", b""))
-    assert (report.status, notes) == ("ok", ["released; taking a new snapshot"])
+    assert (report.status, notes) == ("ok", [routine("released; taking a new snapshot")])
 
 
 def test_opening_is_not_repeated_if_temporary_files_fill_the_volume(
