@@ -101,7 +101,7 @@ def test_restores_of_bkctl_are_recorded(cluster, tmp_path):
         site.flush()
         site.export("empty_key", 0)
         site.sql.run("UPDATE empty_key SET v = -1")
-        run_bkctl(*as_new, patch=INGESTS_AS_IF_OVERRULED)
+        run_bkctl(*as_new, patch=INGESTS_AS_IF_OVERRULED, exit_code=8)
         site.flush()
         update = site.commit("UPDATE empty_key SET v = 0 WHERE id = 5")
         site.flush()

@@ -19,6 +19,7 @@ from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_
 from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.export.sources.zone_samples import sample_zones
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
@@ -81,6 +82,10 @@ class ChainContents(Contents):
         self.minority = tuple(sorted(gate.verdict.minority))
         self._check_gaps(_gaps(self.tables, self._missing(reader), reader.backups[-1]), request)
         self.notes = list(reader.warnings)
+        # Keys outside of the backup's own range are not lost, unless a known table has them.
+        lost = reader.not_covered(b"", b"") | keys_of_ids(self.tables.by_id)
+        self.notes += (str(each) for each in self.gaps if not each.keys & lost)
+        self.gaps = [each for each in self.gaps if each.keys & lost]
         if self._excluded:
             scope = reader.chain.summary(reader.chain.backups[-1]).facts.scope
             self.notes.append(

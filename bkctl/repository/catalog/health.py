@@ -224,6 +224,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             "" if found else ambiguity,
             incompleteness,
             *newest.clock_warnings,
+            *(() if found else map(str, catalog.recent_clone(newest))),
             staleness,
             unadopted,
             forgery or plaintext,

@@ -299,6 +299,10 @@ class Catalog(Struct, frozen=True):
                 and (each.facts.end_ts or not 0 < each.created < chosen.created)
             ):
                 yield _unread(each)
+        yield from self.recent_clone(chosen, at)
+
+    def recent_clone(self, chosen: BackupSummary, at: int | None = None) -> Iterator[Notice]:
+        """Yield a notice if it is too early to tell which of two clusters owns the repository."""
         earlier = [e for e in self.chains.oldest_first if e.is_whole and e.as_of <= (at or MAX_TS)]
         if clone := next((each for each in reversed(earlier) if each.is_clone), None):
             since = (each for each in earlier if each.as_of > clone.as_of)

@@ -67,7 +67,7 @@ def test_a_corrupt_current_file_is_a_repair(store: Path, content: bytes | None) 
     if content is not None:
         (store / "db" / "CURRENT").write_bytes(content)
     assert stores_in(store.parent) == [store]
-    with pytest.raises(BkctlError, match="CURRENT|MANIFEST") as refusal:
+    with pytest.raises(BkctlError, match=r"CURRENT|MANIFEST") as refusal:
         Source(SourceOptions(store))
     advised = [each.values for each in refusal.value.advice] == [{"skip_damaged": True}]
     assert advised or "--skip-damaged" in refusal.value.remedy
