@@ -80,6 +80,13 @@ _KNOWN = "a path, local://, gcs:// (gs://), s3://, azblob:// (azure://) and noop
 _NEAR = 0.75
 """The similarity above which an unknown option is treated as a typo for a known one."""
 
+_OPTION_NAMES = "|".join(sorted(frozenset[str]().union(*_OPTIONS.values()))).replace("-", "[-_]")
+_MISPLACED_OPTION = re.compile(
+    rf"(?i)(?:[&;](?:{_OPTION_NAMES})|(?:access|account|encryption)[-_]?key"
+    r"|(?:session|sas)[-_]token)="
+)
+"""An option before the `?`. A directory such as `/region=eu` is none, unless it names a secret."""
+
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{1,221}")
 
 _LIBRARIES = {
@@ -122,14 +129,7 @@ def parse_storage(url: str) -> StorageSpec:
     scheme = _ALIASES.get(parts.scheme, parts.scheme)
     if scheme not in _OPTIONS:
         raise _refusal(url, f"has an unknown scheme; the supported forms are {_KNOWN}")
-    if "@" in parts.netloc:
-        raise _refusal(
-            url,
-            (
-                "contains a user or password, which would be ignored; pass credentials as URL "
-                "options"
-            ),
-        )
+    _check_location(url, parts)
     if parts.fragment or url.endswith("#"):
         raise _refusal(url, "contains a '#'; write it as %23")
     if not location.isprintable():
@@ -286,6 +286,26 @@ def _options(
     return tuple(sorted(options.items())), tuple(others)
 
 
+def _check_location(url: str, parts: SplitResult) -> None:
+    """Raise UsageError if options or credentials are written as part of the location."""
+    if _MISPLACED_OPTION.search(parts.netloc + parts.path):
+        raise _refusal(
+            url,
+            (
+                "is followed by an option without a '?'; write '?' before the first option, or "
+                "%3D for a '=' that is part of the path"
+            ),
+        )
+    if "@" in parts.netloc:
+        raise _refusal(
+            url,
+            (
+                "contains a user or password, which would be ignored; pass credentials as URL "
+                "options"
+            ),
+        )
+
+
 def _local_path(url: str, parts: SplitResult, location: str) -> str:
     if parts.netloc not in ("", "localhost"):
         raise _refusal(url, "names a host; a local path has three slashes, local:///path")
@@ -312,5 +332,6 @@ def _cloud(
 
 def _refusal(url: str, what_is_wrong: str) -> UsageError:
     # A malformed URL may have a secret anywhere, so omit the query and mask possible userinfo.
-    masked_url = re.split(r"[?#]", mask_userinfo(url), maxsplit=1)[0]
+    masked_url = re.split(r"[?#&]", mask_userinfo(url), maxsplit=1)[0]
+    masked_url = _MISPLACED_OPTION.split(masked_url, maxsplit=1)[0]
     return UsageError(f"storage URL {masked_url!a} {what_is_wrong}")

@@ -21,6 +21,10 @@ from bkctl.user_data import private
 _TRUTHS = {"1": True, "true": True, "0": False, "false": False}
 _MAX_DIGITS = 18
 _PATH_METAVARS = frozenset({"PATH", "[PATH]...", "[NAME=]PATH", "FILE", "NAME|FILE", "DIR", "DB"})
+_BACKUP_NAMES = frozenset(
+    {"NAME", "[NAME]", "NAME...", "[NAME]...", "--name", "--schemas-backup", "--fill-from"}
+)
+"""The metavars of the arguments that name a backup, and the options that do."""
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
 
 
@@ -65,6 +69,13 @@ class _FastCoercion:
         if kind is Path or param.metavar in _PATH_METAVARS:
             for each in value if isinstance(value, list | tuple) else [value]:
                 _check_path(str(each), param, ctx)
+        names = [param.metavar] if param.param_type_name == "argument" else param.opts
+        if _BACKUP_NAMES.intersection(names) and "" in (value if is_list else [value]):
+            raise typer.BadParameter(
+                "the backup name is empty, as from an unset shell variable; specify a name",
+                ctx,
+                param,
+            )
         if is_list and isinstance(value, list | tuple):
             (kind,) = kind.__args__
             found = [_convert(each, kind, info) for each in value]

@@ -30,8 +30,10 @@ neither does a backup whose HMAC is of another key.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import datetime
+from difflib import get_close_matches
 from functools import partial
 from itertools import pairwise
 
@@ -46,6 +48,7 @@ from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupState, Backup
 from bkctl.storage.br_repository import MANAGED_BY_BR
 
 _DAY = 86400
+_SIMILAR_TAG = 0.8
 _MAX_SECONDS = 1 << 36  # fits a TSO
 
 
@@ -194,6 +197,7 @@ def judge(
                 reasons[backup.name] = ["pinned"]
             groups.setdefault(RetentionGroup.of(backup), []).append(backup)
     warnings: dict[str, str] = {}
+    meant = _meant_tags(policy, {tag for backup in finished for tag in backup.marks.tags})
     for backups in groups.values():
         backups.sort(key=partial(_newness, chains), reverse=True)
         for backup, why in _kept_by_rules(backups, policy):
@@ -203,6 +207,12 @@ def judge(
             *_kept_as_intact(chains, backups, policy, was_dropped),
             *_kept_for_months(backups, policy, now),
             *_kept_for_last_writes(backups),
+            *(
+                (each, f"tagged {tag}", meant[tag])
+                for each in backups
+                for tag in each.marks.tags
+                if tag in meant
+            ),
         ):
             if backup.name not in reasons:
                 reasons[backup.name], warnings[backup.name] = [why], warning
@@ -232,6 +242,27 @@ def judge(
         )
         for backup in finished
     ]
+
+
+def _meant_tags(policy: RetentionPolicy, existing: set[str]) -> dict[str, str]:
+    """Map each existing tag that the policy seems to misspell to a warning.
+
+    Tags that differ only in their numbers, such as those of two years, are not misspellings.
+    """
+    meant = {}
+    for tag in existing.difference(policy.tags):
+        for typed in policy.tags:
+            one, other = typed.lower(), tag.lower()
+            if one == other or (
+                typed not in existing
+                and re.sub(r"\d+", "0", one) != re.sub(r"\d+", "0", other)
+                and get_close_matches(one, [other], cutoff=_SIMILAR_TAG)
+            ):
+                meant[tag] = (
+                    f"--keep-tag {typed} looks like a misspelling of {tag}, so the backups with "
+                    "that tag are kept; correct the option, or change their tag with bkctl tag"
+                )
+    return meant
 
 
 def _witnesses(chains: Chains, kept: Iterable[BackupSummary]) -> Iterator[tuple[str, str]]:

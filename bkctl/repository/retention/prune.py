@@ -129,12 +129,28 @@ def plan_prune(
     plan_from = partial(_plan, storage, policy, leftovers_after, now, store_id, assume_dropped)
     catalog = read_catalog(storage, trusts_cache=True)
     plan = plan_from(catalog)
+    _check_tags_select(policy, plan)
     if plan.removals and any(e.fingerprint or _is_public(e) for e in catalog.backups):
         # Any backup that stays can displace an intact one, and the cache does not show corruption.
         catalog = read_catalog(storage)
         checked = read_many(partial(_with_schema_check, storage), catalog.backups)
         return plan_from(catalog.updated(checked))
     return plan
+
+
+def _check_tags_select(policy: RetentionPolicy, plan: PrunePlan) -> None:
+    """Raise UsageError if backups would expire by a policy of only tags that no backup has."""
+    existing = {tag for each in plan.decisions for tag in each.backup.marks.tags}
+    if (
+        policy == RetentionPolicy(tags=policy.tags)
+        and existing.isdisjoint(policy.tags)
+        and not all(each.is_kept for each in plan.of(DirectoryKind.BACKUP))
+    ):
+        raise UsageError(
+            f"--keep-tag is the only retention rule, and no backup has the tag "
+            f"{' or '.join(policy.tags)}, so nothing was removed; correct the tag (bkctl list "
+            "shows those in use), or add another --keep option"
+        )
 
 
 def _is_public(backup: BackupSummary) -> bool:
