@@ -25,6 +25,7 @@ from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.listing import read_catalog
+from bkctl.repository.catalog.log_comparisons import Extent
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
@@ -34,7 +35,8 @@ from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
-from bkctl.verdict.notice import Notify
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice, Notify, routine
 from bkctl.verify.against.comparison_plan import (
     Against,
     Comparable,
@@ -93,12 +95,14 @@ class LogComparer:
 
     The results are added to `found`, which starts as the result of verifying the log's files.
 
-    A comparison that cannot be made, for lack of backups or keys, adds a notice.
+    A comparison that is skipped or cut short is added to `not_compared`, with a warning. That is a
+    doubt for the verdict, unless the log only lacks the backups to compare it with.
     """
 
     def __init__(self, request: LogRequest, workers: VerifyWorkers, found: Verification) -> None:
         self._request, self._workers, self.found = request, workers, found
         self._is_known_damaged, self._salvage = bool(found.damages), LogSalvage()
+        self._is_due = True
         with contextlib.ExitStack() as stack:
             self._storage = stack.enter_context(open_storage(request.repository))
             storage = stack.enter_context(open_storage(request.log))
@@ -110,11 +114,19 @@ class LogComparer:
     def close(self) -> None:
         self._open.close()
 
+    def warn(self) -> None:
+        """Tell why comparisons were skipped or cut short."""
+        for each in self.found.not_compared:
+            if self.found.extent is Extent.INCOMPLETE:
+                self._request.notify(Notice(Kind.LOG_INCOMPLETE, {"reason": each}))
+            else:
+                self._request.notify(each if self._is_due else routine(each))
+
     def with_backups(self, names: Sequence[str] | None, *, is_optional: bool) -> None:
         """Compare the replayed log backup with later backups, and add the results to `found`.
 
         `names` selects the backups: None means all, and an empty sequence the newest usable backup.
-        If no backup can be compared, a notice is added, unless the comparison `is_optional`.
+        If no backup can be compared, a warning says so, unless the comparison `is_optional`.
         """
         usable = {each.name: each for each in later_backups(self._catalog, self._log)}
         before = self.found
@@ -130,11 +142,25 @@ class LogComparer:
             if names is not None and not names and self.found is not before:
                 break
         if self.found is before and not is_optional:
-            notice = (
+            reason = (
                 "the log was not compared with a later backup, because it spans no two backups of "
                 "its cluster; take another backup, or compare it with the stores by --against"
             )
-            self.found = _with_remarks(self.found, notices=[notice])
+            self._is_due = bool(names) or not self._awaits_second_backup(list(usable.values()))
+            self.found = _skipping(self.found, [reason], Extent.NO_BACKUPS)
+
+    def _awaits_second_backup(self, usable: Sequence[BackupSummary]) -> bool:
+        """Return whether the log spans only the newest backup, as its first or by a truncation."""
+        own = [
+            each
+            for each in self._catalog.backups
+            if each.is_complete and self._log.is_of_cluster(each.facts.cluster_id or 0)
+        ]
+        return (
+            len(usable) == 1
+            and (len(own) == 1 or self._log.range.is_truncated)
+            and all(each.as_of <= usable[0].as_of for each in own)
+        )
 
     def with_stores(self, against: Against, base: str | None, known: ReplicaCheck | None) -> None:
         """Compare the replayed log backup with the stores, and add the result to `found`.
@@ -321,12 +347,10 @@ class LogComparer:
             skipped = [each.log_damage for each in results if each.log_damage]
             skipped = skipped or [each.reason for each in self._salvage.losses]
             damages += (Finding("a restore would stop", None, each) for each in skipped)
-        return _with_remarks(
-            found,
-            damages=damages,
-            errors=[each.error for each in results if each.error],
-            notices=[f"some keys were not compared: {e.obstacle}" for e in results if e.obstacle],
-        )
+        found = _with_remarks(found, damages, [each.error for each in results if each.error])
+        reasons = [f"some keys were not compared: {e.obstacle}" for e in results if e.obstacle]
+        extent = Extent.COMPLETE if comparison.is_complete else Extent.INCOMPLETE
+        return _skipping(found, reasons, extent)
 
     @contextlib.contextmanager
     def _reporting(self, other: str) -> Iterator[None]:
@@ -334,11 +358,14 @@ class LogComparer:
         try:
             yield
         except UsageError as e:
-            self.found = _with_remarks(self.found, notices=[f"{head}: {e}"])
+            extent = Extent.NO_BACKUPS if isinstance(e, _NoPairError) else Extent.INCOMPLETE
+            self.found = _skipping(self.found, [f"{head}: {e}"], extent)
         except (CorruptionError, DamagedBackupError) as e:
-            self.found = _with_remarks(self.found, damages=[Finding(head, None, str(e))])
+            found = _with_remarks(self.found, damages=[Finding(head, None, str(e))])
+            self.found = replace(found, extent=Extent.INCOMPLETE)
         except StorageError as e:
-            self.found = _with_remarks(self.found, errors=[f"{head}: {e}"])
+            found = _with_remarks(self.found, errors=[f"{head}: {e}"])
+            self.found = replace(found, extent=Extent.INCOMPLETE)
 
 
 def _sum(results: Sequence[JobResult]) -> ReplayCounts:
@@ -376,13 +403,21 @@ def _with_remarks(
     found: Verification,
     damages: Sequence[Finding] = (),
     errors: Sequence[str] = (),
-    notices: Sequence[str] = (),
 ) -> Verification:
     return replace(
         found,
         damages=tuple(dict.fromkeys((*found.damages, *damages))),
         errors=tuple(dict.fromkeys((*found.errors, *errors))),
-        notices=tuple(dict.fromkeys((*found.notices, *notices))),
+    )
+
+
+def _skipping(found: Verification, reasons: Sequence[str], extent: Extent) -> Verification:
+    """Return `found` with the `extent` of one more comparison, and the `reasons` for any rest."""
+    order = Extent.INCOMPLETE, Extent.NO_BACKUPS, Extent.COMPLETE
+    return replace(
+        found,
+        not_compared=tuple(dict.fromkeys((*found.not_compared, *reasons))),
+        extent=next(each for each in order if each in (found.extent, extent)),
     )
 
 

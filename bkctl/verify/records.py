@@ -9,6 +9,7 @@ from bkctl.keys import ALL_KEYS, KeyRange
 from bkctl.pitr.replay.comparison_record import write_record
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.log_comparisons import Extent, LastComparison, write_last_comparison
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.verify.level import Level
 from bkctl.verify.result import Verification
@@ -71,10 +72,13 @@ def record_files(
     """Save in the repository which files of the backup or log backup `subject` are corrupt.
 
     `before` has the earlier findings, which are cleared if the verification `found` has disproved
-    them. If all files were checked and are valid, a passed check is recorded.
+    them. If all files were checked and are valid, a passed check is recorded, but not for a log
+    whose comparison is incomplete.
     """
     records.update(subject, found.corrupt, list(_checked_again(before, found)))
-    if not (found.corrupt or found.errors or found.part_read):
+    if found.extent is not None:
+        write_last_comparison(records, subject, LastComparison(found.extent, round(time.time(), 3)))
+    if not (found.corrupt or found.errors or found.part_read or found.extent is Extent.INCOMPLETE):
         level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level
         records.add_pass(subject, level.value, time.time())
 

@@ -15,6 +15,7 @@ from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import OpenFinding
 from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.log_comparisons import Extent
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.verify.against.difference_counts import Differences
 from bkctl.verify.against.replay_report import LogComparison
@@ -52,6 +53,8 @@ class Verification(Struct, frozen=True):
     - `rows`: the check of rows against indexes, if it was made.
     - `replicas`: the comparison of the stores with one another, if there are several.
     - `log_comparisons`: the comparisons of a log with later backups or with stores.
+    - `not_compared`: why such comparisons were skipped or cut short.
+    - `extent`: how much of them was made; None if none was asked for.
     - `log_range`: the times that a br log backup covers.
     - `read_on`: where the files were read, if hosts were available for that.
     - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
@@ -82,6 +85,8 @@ class Verification(Struct, frozen=True):
     rows: RowReport | None = None
     replicas: ReplicaCheck | None = None
     log_comparisons: tuple[LogComparison, ...] = ()
+    not_compared: tuple[str, ...] = ()
+    extent: Extent | None = None
     read_on: ReadPlace | None = None
     corrupt: tuple[OpenFinding, ...] = ()
     is_removed: bool = False
@@ -139,6 +144,8 @@ class Verification(Struct, frozen=True):
             document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
         if self.notices:
             document["notices"] = list(self.notices)
+        if self.not_compared:
+            document["not_compared"] = list(self.not_compared)
         if self.holes:
             document["holes"] = list(self.holes)
         if self.uncovered:

@@ -130,6 +130,7 @@ def _assess_log(
     from bkctl.pitr.replay.backup import find_recorded_gaps
     from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, log_subject
     from bkctl.repository.catalog.health import LogHealth, last_pass
+    from bkctl.repository.catalog.log_comparisons import read_last_comparison
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
@@ -140,6 +141,7 @@ def _assess_log(
         subject = log_subject(found.cluster_id, found.task_start_ts)
         verified, findings = last_pass(records, subject, "log"), records.findings(subject)
         health = LogHealth(storage.url, found.cluster_id, found.range, verified, findings)
+        health = replace(health, compared=read_last_comparison(records, subject))
         if not any(each.times_with(health) for each in chains):
             return health
         latest = BackupChoice(backups.spec(cipher), store_id=backups.store_id, cipher=cipher)

@@ -377,7 +377,7 @@ class _Run:
         means = self._cipher, keys, options.backups.store_id, options.access.work_dir
 
         def compare(found: Verification, log_spec: StorageSpec) -> Verification:
-            request = LogRequest(spec, log_spec, *means, self._listener, notify)
+            request = LogRequest(spec, log_spec, *means, self._listener, _notify)
             with naming_region_map(self._stores.region_map):
                 return with_comparisons(found, request, verifier.workers, names, against, replicas)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, DamagedBackupError
+from bkctl.repository.catalog.log_comparisons import Extent
 from bkctl.verify.log_comparison import LogComparer, LogRequest
 
 if TYPE_CHECKING:
@@ -54,8 +55,10 @@ def with_comparisons(
         comparer.with_backups(names, is_optional=against is not None)
         if against is not None:
             comparer.with_stores(against, names[-1] if names else None, replicas)
+    comparer.warn()
     compared, seconds = comparer.found, round(found.seconds + time.monotonic() - started_at, 3)
-    if found.status == "ok" and compared.status in ("differs", "damaged"):
+    is_unproven = compared.status in ("differs", "damaged") or compared.extent is Extent.INCOMPLETE
+    if found.status == "ok" and is_unproven:
         # The first notice describes the log's range, all of which had seemed restorable.
         times = f"br log backup from {found.log_range.describe()}"
         compared = replace(compared, notices=(times, *compared.notices[1:]))

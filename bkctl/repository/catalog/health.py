@@ -25,6 +25,7 @@ from bkctl.repository.catalog.latest import (
 )
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.log_comparisons import LastComparison
 from bkctl.repository.catalog.missing_files import find_unreadable_file
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data, partial_refusal
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
@@ -127,7 +128,7 @@ class LogHealth(Struct, frozen=True):
     """The state of a log backup. `cluster_id` is 0 if the log does not record it.
 
     `gaps` are the reasons for which a restore of its end is refused, and `obstacle` is the reason
-    why they could not be searched for.
+    why they could not be searched for. `compared` is the last comparison by `verify`.
     """
 
     url: str
@@ -137,6 +138,7 @@ class LogHealth(Struct, frozen=True):
     findings: tuple[OpenFinding, ...]
     gaps: tuple[str, ...] = ()
     obstacle: str = ""
+    compared: LastComparison | None = None
 
     def condition(self, chains: Sequence[ChainHealth], now: float) -> Condition:
         """Return the overall health of the log backup, which is unusable without a base backup."""

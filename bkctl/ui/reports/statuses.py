@@ -11,6 +11,7 @@ from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
 from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
+from bkctl.repository.catalog.log_comparisons import Extent, LastComparison
 from bkctl.repository.catalog.log_truncation import Truncation
 from bkctl.repository.catalog.summary import BackupFacts
 from bkctl.ui.terminal import redaction
@@ -66,6 +67,8 @@ def status_document(status: RepositoryStatus) -> dict[str, object]:
             "start_ts": log.range.start_ts,
             "end_ts": log.range.end_ts,
             "verified": _verified_document(log.verified),
+            "compared": log.compared
+            and {"extent": log.compared.extent.value, "time": log.compared.at},
             "findings": list(map(_finding_document, log.findings)),
             "gaps": list(map(redaction.text, log.gaps)),
         },
@@ -155,6 +158,11 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
         )
     for each in log.gaps[:_MAX_SHOWN]:
         yield f"a restore of the log's end is refused or may lack rows: {each}"
+    if log.compared and log.compared.extent is Extent.INCOMPLETE:
+        yield (
+            "verify did not finish comparing the log with the backups, so lost commits may go "
+            "unnoticed; run it again, and remove the cause that it names"
+        )
     if log.obstacle:
         yield f"cannot check that the log's end can be restored: {log.obstacle}"
     yield from filter(None, [log.range.stall_warning(status.now)])
@@ -175,6 +183,7 @@ def print_status(page: Page, status: RepositoryStatus) -> None:
         )
         page.line(f"  covers      {_time(log.range.start_ts)} to {_time(log.range.end_ts)}")
         page.line(f"  verified    {_verified_text(log.verified, status.now)}")
+        page.line(f"  compared    {_compared_text(log.compared, status.now)}")
         for each in log.findings[:_MAX_SHOWN]:
             page.line(f"  finding     {each.message}")
         for gap in log.gaps[:_MAX_SHOWN]:
@@ -287,6 +296,17 @@ def _verified_text(verified: Verified | None, now: float) -> str:
     if verified is None:
         return "never"
     return f"{format_duration(max(0, now - verified.at))} ago at level {verified.level}"
+
+
+def _compared_text(last: LastComparison | None, now: float) -> str:
+    if last is None:
+        return "no record"
+    ago = f"{format_duration(max(0, now - last.at))} ago"
+    return {
+        Extent.COMPLETE: ago,
+        Extent.INCOMPLETE: f"no: it was skipped or cut short {ago}",
+        Extent.NO_BACKUPS: f"no: it lacked the backups {ago}",
+    }[last.extent]
 
 
 def _confirmed_text(chain: list[BackupFacts]) -> str:

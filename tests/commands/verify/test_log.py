@@ -94,21 +94,53 @@ def test_a_backup_after_the_checkpoint_is_passed_over(repo: Path, tmp_path: Path
     for name in ("newest", "base"):
         code, found = verify(repo, name, "--log", log)
         assert (code, "log_comparisons" in found) == (0, False)
-        assert f"not compared with backup {name}" in found["notices"][-1]
+        assert f"not compared with backup {name}" in found["not_compared"][-1]
 
 
 def test_a_short_log_or_a_missing_key_skips_the_comparison_without_a_finding(
     repo: Path, tmp_path: Path
 ) -> None:
     code, found = verify(repo, "--log", log_of(tmp_path / "short", lacks=(2,), end_ts=150))
-    assert (code, "spans no two backups" in found["notices"][-1]) == (0, True)
+    assert (code, "spans no two backups" in found["not_compared"][-1]) == (0, True)
     log = log_of(tmp_path / "secret", lacks=(2,), key=bytes(32))
     code, found = verify(repo, "--log", log)
-    assert (code, "--log.crypter.key-file" in found["notices"][-1]) == (0, True)
+    assert (code, "--log.crypter.key-file" in found["not_compared"][-1]) == (8, True)
     key = "--log.crypter.key", bytes(32).hex()
     assert verify(repo, "--log", log, *key)[0] == 5
     for cheap in (("--level", "size"), ("--subset", "1/2")):
         assert verify(repo, "--log", log, *key, *cheap)[0] == 0
+
+
+def test_a_comparison_without_its_key_is_no_pass_until_it_is_made(repo: Path, tmp_path: Path):
+    source = "--storage", repo, "--log", log_of(tmp_path / "log", key=bytes(32))
+    key, warning = ("--log.crypter.key", bytes(32).hex()), "did not finish comparing the log"
+    skipped = bkctl("verify", *source, "--warnings-only")
+    assert (skipped.code, "--log.crypter.key-file" in skipped.stderr) == (8, True)
+    assert "can be restored" not in skipped.stdout
+    assert warning in bkctl("status", *source, "--warnings-only").stderr
+    log = bkctl("status", *source, "--json").document["log"]
+    assert (log["verified"], log["compared"]["extent"]) == (None, "incomplete")
+    assert bkctl("verify", *source, "--level", "size").code == 0
+    assert warning in bkctl("status", *source).stderr
+    assert bkctl("verify", *source, *key).code == 0
+    status = bkctl("status", *source, "--json")
+    assert warning not in status.stderr
+    assert status.document["log"]["compared"]["extent"] == "complete"
+
+
+def test_a_log_without_two_backups_warns(repo: Path, tmp_path: Path) -> None:
+    source = "--storage", repo, "--log", log_of(tmp_path / "log", end_ts=150)
+    outcome = bkctl("verify", *source, "--warnings-only")
+    assert (outcome.code, "spans no two backups" in outcome.stderr) == (0, True)
+    assert "compared    no: it lacked the backups" in bkctl("status", *source).stdout
+
+
+def test_no_comparison_is_due_after_the_first_backup(tmp_path: Path) -> None:
+    backup(tmp_path / "repo/base", 100, BASE)
+    outcome = bkctl("verify", "--storage", tmp_path / "repo", "--log", log_of(tmp_path / "log"))
+    assert (outcome.code, "spans no two" in outcome.stderr) == (0, True)
+    assert "warning: the log was not compared" not in outcome.stderr
+    assert "the files are valid, but the log was not compared" in outcome.stdout
 
 
 def test_the_rows_of_a_missing_file_are_named(repo: Path, tmp_path: Path) -> None:
@@ -197,7 +229,7 @@ def test_the_reason_for_refusing_a_base_is_shown(own_chain: Path, tmp_path: Path
     report["covered"] = [each | {"through": MID_TS - 1} for each in report["covered"]]
     path.write_text(sealed(report))
     code, found = verify(own_chain, "--log", log)
-    assert (code, "but the log covers only" in found["notices"][-1]) == (0, True)
+    assert (code, "but the log covers only" in found["not_compared"][-1]) == (8, True)
 
 
 @pytest.mark.parametrize(("lacks", "is_undecided"), [(3, True), (4, False)])
