@@ -3,6 +3,7 @@
     schema version    TiDB raises it by one, and the log skips a number
     long value        the log has a prewritten value, but neither its commit nor its rollback
     GC lease          TiDB renews it every minute, and the log lacks several renewals
+    no end            the checkpoint is minutes past the last renewal, as in a half-finished copy
     restore           br has announced a restore, and the log has no file of it
     no flush          the checkpoint has advanced for minutes, and the log has no file
 
@@ -66,10 +67,11 @@ class LossSign(Struct, frozen=True):
 
 
 class _Renewal(Struct, frozen=True, order=True, gc=False):
-    """The earliest time and the resolved timestamp of the part with a renewal of the GC lease."""
+    """The earliest time, resolved timestamp and file of the part with a renewal of the lease."""
 
     part_from: int
     resolved: int
+    path: str
 
 
 class SignFinder:
@@ -104,6 +106,7 @@ class SignFinder:
             self._restores_without_files,
             self._skipped_versions,
             self._lapsed_leases,
+            self._missing_end,
             partial(self._unfinished_values, META_KEYS | keys_of_ids([DDL_JOB_TABLE])),
         )
         return no_flush(self._log) or next(filter(None, map(_first, searches)), None)
@@ -138,7 +141,7 @@ class SignFinder:
         """
         if self._ahead - max(self._log.range.start_ts, self._after - _LEASE_GAP) <= _LEASE_GAP:
             return
-        rows = KeySet.of(KeyRange(e.prefix, e.end) for e in map(TablePart, self._settings()))
+        rows = self._settings_rows
         near = min(self._ahead, self._at + _LATE_RENEWAL)
         leases, leaders = self._renewals(rows, self._after, near)
         if max(leases, default=0) <= self._at:
@@ -159,6 +162,56 @@ class SignFinder:
                     "renews it every minute unless PD or TiKV is down",
                 )
 
+    @cached_property
+    def _settings_rows(self) -> KeySet:
+        return KeySet.of(KeyRange(e.prefix, e.end) for e in map(TablePart, self._settings()))
+
+    def _missing_end(self) -> Iterator[LossSign]:
+        """Yield a sign if the files end long before the checkpoint.
+
+        Only a running TiDB advances the checkpoint. It pauses its renewals after a restart, so a
+        later flush of the lease's store also shows that the files go on. Each store flushes on its
+        own schedule, so the log is complete only up to the earliest of their last flushes.
+        """
+        index, end_ts = self._log.index, self._log.range.end_ts
+        if not (leases := self._final_renewals()):
+            return
+        last, flushed = max(leases), dict[str, int]()
+        times = max(0, last - _FLUSH_INTERVAL), end_ts + _DAY
+        for part in index.select(*times, *encoded_range(b"", b""), is_write=True, in_order=False):
+            if (ts := index.flushed_at(part.path)) != MAX_TS:
+                store = _store_of(part.path)
+                flushed[store] = max(flushed.get(store, 0), ts)
+        reached = max(last, flushed.get(_store_of(leases[last].path), 0))
+        complete_to = min([reached, *flushed.values()])
+        if end_ts - reached > _LEASE_GAP and complete_to < self._at:
+            yield LossSign(
+                complete_to,
+                f"its checkpoint is {format_ts(end_ts)}, but its files end earlier, although a "
+                "running TiDB writes every minute. If it is a copy, bring it up to date, or read "
+                "an earlier time",
+            )
+
+    def _final_renewals(self) -> dict[int, _Renewal]:
+        """Return the log's last renewals, unless they go on to the checkpoint or past the read."""
+        log, times = self._log, self._log.range
+        if times.end_ts - times.start_ts <= _LEASE_GAP:
+            return {}
+
+        def between(after_ts: int, through_ts: int) -> dict[int, _Renewal]:
+            return self._renewals(self._settings_rows, max(times.start_ts, after_ts), through_ts)[0]
+
+        near = min(times.end_ts, self._at + _FLUSH_INTERVAL + _LEASE_GAP)
+        if between(near - _LEASE_GAP, near):
+            return {}
+        # The files can end before the base backup does.
+        since, step = self._after, _LEASE_GAP
+        while since > times.start_ts and not log.has_parts(since, near, ALL_KEYS.span, 1):
+            since, step = max(times.start_ts, since - step), 2 * step
+        leases = between(since - _LEASE_GAP, near)
+        later = pairwise((near, self._ahead, times.end_ts + _DAY))
+        return {} if not leases or any(between(*each) for each in later) else leases
+
     def _renewals(
         self, rows: KeySet, after_ts: int, through_ts: int
     ) -> tuple[dict[int, _Renewal], set[int]]:
@@ -171,7 +224,7 @@ class SignFinder:
                 for key, value in records:
                     ts = decode_ts(key[-TS_SIZE:])
                     if _LEASE in value:
-                        own = _Renewal(part.info.min_ts, part.info.resolved_ts)
+                        own = _Renewal(part.info.min_ts, part.info.resolved_ts, part.path)
                         leases[ts] = min(leases.get(ts, own), own)
                     elif _LEADER in value:
                         leaders.add(ts)
@@ -271,8 +324,8 @@ def no_flush(log: LogBackup) -> LossSign | None:
     return LossSign(times.start_ts, evidence)
 
 
-def _store_of(path: str) -> list[str]:
-    return path.split("/")[3:4]  # v1/DATE/HOUR/STORE
+def _store_of(path: str) -> str:
+    return "".join(path.split("/")[3:4])  # v1/DATE/HOUR/STORE
 
 
 def _first(search: Callable[[], Iterator[LossSign]]) -> LossSign | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from itertools import islice
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from bkctl.keys import ALL_KEYS, NO_KEYS
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
 from bkctl.pitr.replay.versions import LogWindow
+from bkctl.repository.catalog.log_backup import list_log_files
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import string_key
 from tests.support.br.log_migrations import restore
@@ -76,9 +78,75 @@ def test_a_skipped_schema_version(log, version, is_loss):
 def test_a_lapsed_lease_affects_only_its_time(log):
     for second in (10, 70, 310, 370):
         renew(log, second, second - 5)
-    assert "GC lease" in sign(log)
-    windows = (1, 70), (1, 100), (200, 250), (300, END), (310, END)
-    assert [bool(sign(log, *each)) for each in windows] == [False, True, True, True, False]
+    assert "GC lease" in sign(log, at=400, end=400)
+    windows = (1, 70), (1, 100), (200, 250), (300, 400), (310, 400)
+    found = [bool(sign(log, *each, end=400)) for each in windows]
+    assert found == [False, True, True, True, False]
+
+
+def test_a_log_ends_where_its_files_end(log):
+    for second in (10, 70, 130):
+        renew(log, second, second - 5)
+    assert not sign(log, at=280, end=280)
+    assert "its files end earlier" in sign(log, at=281, end=281)
+    windows = (1, 130), (1, 131), (1, END), (5000, END)
+    assert [bool(sign(log, *each)) for each in windows] == [False, True, True, True]
+    assert sign(log, at=200, end=1_000_000)
+
+
+def test_a_log_without_its_end_is_complete_up_to_the_earliest_last_flush(log):
+    put(log, row_key(100, 1), b"row", 50)
+    flush(log, 45, store=2)
+    for second in (10, 70, 130):
+        renew(log, second, second - 5)
+    assert [bool(sign(log, at=at)) for at in (50, 51)] == [False, True]
+
+
+@pytest.mark.parametrize(("store", "is_loss"), [(1, False), (2, True)])
+def test_a_later_flush_of_the_store_with_the_lease_shows_a_restart_of_tidb(log, store, is_loss):
+    renew(log, 70, 60)
+    put(log, row_key(100, 1), b"row", 200)
+    flush(log, 195, store)
+    assert bool(sign(log, at=250, end=250)) == is_loss
+
+
+def test_a_renewal_after_the_checkpoint_shows_that_the_end_is_there(log):
+    renew(log, 70, 60)
+    put(log, row_key(SETTINGS, 3), b"tikv_gc_leader_lease", 3700)
+    flush(log, 3690, store=2)
+    assert not sign(log, at=3600, end=3600)
+
+
+def test_commands_do_not_pass_a_log_without_its_end(tmp_path):
+    scene = Scene(tmp_path)
+    for second in (10, 70, 130):
+        renew(scene.log, second, second - 5)
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(600 * SECOND)
+    get = "get", row_key(PLAIN, 2).hex(), *source
+    assert [bkctl(*get).code, bkctl(*get, "--at", 130 * SECOND).code] == [8, 0]
+    assert bkctl("changes", *source, "--start-ts", 10).code == 8
+    verified = bkctl("verify", *source, "--jobs", 1)
+    assert (verified.code, "files end earlier" in verified.stdout + verified.stderr) == (5, True)
+
+
+def test_a_copy_of_a_running_log_has_the_files_up_to_its_checkpoint(tmp_path, monkeypatch):
+    log, seconds = LogWriter(tmp_path / "source/log", SECOND), iter(range(10, END, 60))
+
+    def advance() -> None:
+        for second in islice(seconds, 4):
+            renew(log, second, second - 5)
+        log.finish(second * SECOND)
+
+    def list_and_advance(*arguments):
+        found = list_log_files(*arguments)
+        advance()
+        return found
+
+    advance()
+    monkeypatch.setattr("bkctl.maintain.copy.log_backup.list_log_files", list_and_advance)
+    for _ in range(2):
+        assert bkctl("copy", tmp_path / "source", tmp_path / "target").code == 0
+        assert bkctl("verify", "--log", tmp_path / "target/log", "--jobs", 1).code == 0
 
 
 @pytest.mark.parametrize(
@@ -89,13 +157,13 @@ def test_a_lapsed_lease_affects_only_its_time(log):
 def test_an_outage_is_no_loss(log, second, resolved, is_new_leader):
     renew(log, 70, 60)
     renew(log, second, resolved, is_new_leader=is_new_leader)
-    assert not sign(log)
+    assert not sign(log, at=second + 30, end=second + 30)
 
 
 def test_a_part_that_spans_the_lapse_shows_that_no_flush_is_lost(log):
     put(log, row_key(SETTINGS, 3), b"tikv_gc_leader_lease", 70)
     renew(log, 400, 395)
-    assert not sign(log)
+    assert not sign(log, at=430, end=430)
 
 
 @pytest.mark.parametrize("table_id", [DDL_JOB_TABLE, 100])
@@ -140,7 +208,7 @@ def test_the_scan_after_a_pause_has_the_renewals_and_schema_versions(log):
         put(log, VERSION, b"%d" % (8 + number), second)
     flush(log, 0)
     renew(log, 3730, 3725)
-    assert not sign(log)
+    assert not sign(log, at=3760, end=3760)
 
 
 def test_a_restore_without_any_file_concerns_only_its_start(log):
