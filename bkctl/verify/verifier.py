@@ -31,6 +31,8 @@ from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.adoption import adopt
 from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import (
+    FAILS_WITH_KEY,
+    KEY_LEVEL,
     NOT_RECORDED,
     CheckRecords,
     FindingKind,
@@ -48,11 +50,12 @@ from bkctl.repository.catalog.listing import (
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_backup
 from bkctl.repository.catalog.log_entries import unknown_entry_warnings
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.summary import BackupState, BackupSummary, summarize
 from bkctl.repository.read.gate import catalog_of, objections
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.storage.wrapping import WrappedStorage
 from bkctl.store.datadir.store_ident import has_plain_keys
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice, Notify, routine
@@ -107,6 +110,7 @@ class Verifier:
         self._allow_gaps, self._subset, self._notify = allow_gaps, subset, notify
         self._spec, self._adopts = storage, adopts
         self._objections: dict[str, list[Notice]] = {}
+        self._opened_with_key: set[str] = set()
         self._level = level
         self._storage = open_storage(storage)
         self.workers, self._records = VerifyWorkers(jobs), CheckRecords(self._storage)
@@ -177,10 +181,21 @@ class Verifier:
                 if backup.name == found.name and backup.is_complete:
                     before = backup.findings
                     record_backup(records, backup, found)
+                    if backup.name in self._opened_with_key and not found.errors:
+                        again = [each for each in found.corrupt if each.needs_key]
+                        records.update(backup.subject, again, [e for e in before if e.needs_key])
+                elif backup.name == found.name and any(e.needs_key for e in found.corrupt):
+                    records.update(self._subject_without_key(backup.name), found.corrupt)
         except StorageError as e:
             # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
             message = f"{found.name}: {NOT_RECORDED}: {e}"
             self._notify(message if before or found.status != "ok" else routine(message))
+
+    def _subject_without_key(self, name: str) -> str:
+        """Return the ID under which commands without the key look for a backup's findings."""
+        keyless = WrappedStorage(self._storage)
+        keyless.meta_cipher = None
+        return summarize(keyless, open_backup(keyless, name)).subject
 
     def adopt(self, found: Verification) -> Verification:
         """Adopt a backup that has passed its verification, and return a result that says so."""
@@ -276,6 +291,7 @@ class Verifier:
         level, notices = self._level, _extra_files_notice(description.extra_files)
         corrupt = _to_record(description.findings, Level.SIZE)
         own, own_id = self._without_hmac(backup_dir, description)
+        has_key = self._cipher is not None and not has_other_key
         if meta is not None:
             try:
                 if has_other_key:
@@ -286,7 +302,7 @@ class Verifier:
                 if needs_key:
                     raise
                 level = Level.SHA256 if level is Level.DEEP else level
-                own_id = ""
+                own_id, has_key = "", False
                 notices += (f"its records were not checked: {e}",)
             jobs = self._check_jobs(name, meta, level)
             if self._subset is not None:
@@ -306,6 +322,8 @@ class Verifier:
         missing, holes, uncovered = self._check_chain(name)
         forgeries = self._check_adoption(name, own, will_adopt=bool(own_id))
         damages += missing + (forgeries or self._check_plaintext(name, meta))
+        keyed = self._findings_of_key(backup_dir, description, has_key=has_key)
+        damages += (Finding(each.file, None, FAILS_WITH_KEY) for each in keyed if not has_key)
         if not (missing or holes or uncovered):
             notices += tuple(filter(None, [missing_data(self.catalog.chains.look_up(name))]))
         if not self._allow_gaps:
@@ -315,7 +333,7 @@ class Verifier:
         return Verification(
             name=name,
             level=level,
-            corrupt=tuple(corrupt.values()),
+            corrupt=(*corrupt.values(), *keyed),
             files=len(files),
             checked_bytes=sum(result.checked_bytes for result in results),
             # The size check, the content check and the comparison may report the same finding.
@@ -381,6 +399,29 @@ class Verifier:
             log_range=checked.range,
             corrupt=tuple(corrupt.values()),
         )
+
+    def _findings_of_key(
+        self, backup_dir: BackupDir, checked: CheckedMetadata, *, has_key: bool
+    ) -> list[OpenFinding]:
+        """Return a finding if the key shows damage to metadata that passes a check without it.
+
+        Unless this run `has_key` of the backup, return what an earlier run has recorded.
+        """
+        if not has_key:
+            return [e for e in self.catalog.chains.look_up(backup_dir.name).findings if e.needs_key]
+        self._opened_with_key.add(backup_dir.name)
+        files = [each.file for each in checked.findings]
+        if files and backup_dir.is_marked():
+            public = check_metadata(backup_dir.without_key(), schemas=True)
+            seen = {each.file for each in public.findings}
+            files = [each for each in files if each not in seen and public.meta is not None]
+        else:
+            objected = {each.kind for each in self._objections.get(backup_dir.name, ())}
+            files = [META_NAME] if Kind.CHANGED_SINCE_ADOPTION in objected else []
+        return [
+            OpenFinding(FindingKind.FILES, f"{e}: {FAILS_WITH_KEY}", time.time(), e, KEY_LEVEL)
+            for e in files[:1]
+        ]
 
     def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
         """Check that the backups on which an incremental backup builds exist and cover its keys.

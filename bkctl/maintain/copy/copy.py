@@ -23,8 +23,9 @@ from bkctl.maintain.copy.plan import CopyPlan, CopyRequest, is_repository, make_
 from bkctl.maintain.fetch.progress import Advance, FileCounter
 from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.adoption import copy_adoptions, record_adoptions
-from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.checks import FAILS_WITH_KEY, CheckRecords
 from bkctl.repository.catalog.listing import finding_by, open_backup
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
@@ -200,6 +201,11 @@ class _Copier:
             findings = log.run(self._lock.check)
             state = CopyState.DAMAGED if findings else CopyState.COPIED
             return Copied(backup.name, state, log.files, log.size, log.kept, findings)
+        unseen = tuple(
+            Finding(e.file, None, FAILS_WITH_KEY) for e in backup.findings if e.needs_key
+        )
+        if unseen and backup.facts.trust is not Trust.AUTHENTICATED:  # Its hashes would pass.
+            return _make_result(backup, CopyState.DAMAGED, findings=unseen)
         each = BackupCopy(own, theirs, self._target, context)
         try:
             findings = each.run(self._lock.check, self._bases_of(backup.name))

@@ -44,11 +44,14 @@ from bkctl.storage.stored import open_stored
 from bkctl.user_data import unmarked
 
 NOT_RECORDED = "the result cannot be recorded, so backup, prune and status will not know of it"
+KEY_LEVEL = "key"
+"""The level of a finding that only a check with the encryption key detects, and can clear."""
+FAILS_WITH_KEY = "has failed a check with the key, and only verify with the key can clear that"
 _FINDINGS, _VERIFIED = ".findings", ".verified"
 _CLONE = "clone-"
 _NEWCOMER = re.compile(r"newcomer-([0-9]+)")
 _CLUSTERS = re.compile(r"clusters-([0-9]+)-([0-9]+)")
-_FIXED_TEXT = re.compile(r"\S+: (is missing|is not valid|has invalid records)")
+_FIXED_TEXT = re.compile(rf"\S+: (is missing|is not valid|has invalid records|{FAILS_WITH_KEY})")
 _MAX_BYTES = 4 << 20
 _MAX_OF_A_KIND = 32
 _MAX_MESSAGE = 500
@@ -85,6 +88,11 @@ class OpenFinding(Struct, frozen=True, omit_defaults=True):
     keys: KeyRange = _ALL_KEYS
     stores: tuple[int, ...] = ()
     is_undecided: bool = False
+
+    @property
+    def needs_key(self) -> bool:
+        """Whether the backup passes every check without its encryption key in spite of this."""
+        return self.level == KEY_LEVEL
 
     @property
     def is_difference(self) -> bool:
@@ -309,15 +317,16 @@ def _without_data(finding: OpenFinding) -> OpenFinding:
 def _bounded(findings: Iterable[OpenFinding]) -> list[OpenFinding]:
     """Deduplicate verification problems, and limit their number and message length for storage.
 
-    More than `_MAX_OF_A_KIND` problems of one kind are replaced by a single summary.
+    More than `_MAX_OF_A_KIND` problems of one kind are replaced by a single summary. A finding that
+    needs the key stays apart, because a check without the key can clear the others.
     """
-    distinct = {(each.kind, each.file, each.keys, each.stores): each for each in findings}
-    result = []
+    distinct = {(e.kind, e.file, e.keys, e.stores, e.needs_key): e for e in findings}
+    result = [each for each in distinct.values() if each.needs_key][-1:]
     for kind in FindingKind:
         own = [
             replace(e, message=unmarked(e.message)[:_MAX_MESSAGE])
             for e in distinct.values()
-            if e.kind is kind
+            if e.kind is kind and not e.needs_key
         ]
         if len(own) > _MAX_OF_A_KIND:
             message = f"{own[0].message} (and {len(own) - 1:,} more findings)"
