@@ -40,6 +40,7 @@ from bkctl.commands.framework.help import (
     write_manual_location,
     write_paragraphs,
 )
+from bkctl.commands.framework.key_files import check_key_files
 from bkctl.commands.framework.option_groups import flattened, side_options
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.framework.unused_options import warn_of_dependent_options
@@ -339,6 +340,7 @@ class BkctlCommand(TyperCommand):
         refuse_removed_variable(self)
         check_repeated_options(self, ctx.meta["bkctl.args"])
         warn_of_dependent_options(ctx)
+        check_key_files(self.name or "", ctx.params)
         if (at := ctx.params.get("at")) is not None:
             explain_point("--at", at)
             ctx.params["at"] = int(at)  # msgspec does not encode subclasses of int

@@ -31,7 +31,7 @@ from bkctl.codec.iv import IV_SIZE as IV_SIZE
 from bkctl.codec.iv import META_MARK
 from bkctl.codec.saved_text import decode_text
 from bkctl.errors import UsageError
-from bkctl.process.files.small import UnfitFileError, read_small
+from bkctl.process.files.small import UnfitFileError, read_secret
 
 PLAINTEXT = "plaintext"
 KEY_SIZES = {"aes128-ctr": 16, "aes192-ctr": 24, "aes256-ctr": 32}
@@ -218,12 +218,12 @@ def read_key(
 
 def _read_key_file(path: Path, where: str, warn: Callable[[str], None]) -> str:
     try:
-        content = read_small(path, _MAX_KEY_FILE)
+        content = read_secret(path, _MAX_KEY_FILE)
         mode = path.stat().st_mode
     except UnfitFileError as e:
         raise UsageError(
-            f"{where}: this is not a usable key file ({e.strerror}); specify a regular file that "
-            "holds the key in hexadecimal"
+            f"{where}: this is not a usable key file ({e.strerror}); specify a file or a pipe "
+            "that holds the key in hexadecimal"
         ) from None
     except OSError as e:
         raise UsageError(

@@ -36,6 +36,8 @@ class Printed(Struct, frozen=True):
 
 
 def _unless_key(value: str) -> str | None:
+    if value.startswith(("/dev/fd/", "/proc/self/fd/")):
+        return "FILE"  # The pipe of a shell's `<(command)` ends with this run.
     # The file may be on another host, so it need not exist.
     is_path = ("/" in value or "." in value) and not _BASE64_KEY.fullmatch(value)
     return value if is_path or os.path.lexists(value) else None

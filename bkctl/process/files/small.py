@@ -1,15 +1,17 @@
 """Reads untrusted paths safely, rejecting files of the wrong type or size.
 
-Opening never blocks on a named pipe, only regular files are read, and the caller's size limit holds
-even if the file grows. /dev/null is treated as an empty file.
+Opening never blocks on a named pipe, pipes are read only on request, and the caller's size limit
+holds even if the file grows. /dev/null is treated as an empty file.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import select
 import stat
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 from bkctl.process.files.closing import close_descriptor
@@ -24,6 +26,7 @@ _KINDS = {
     stat.S_IFBLK: "a device",
 }
 _CHUNK = 1 << 18
+_WRITER_WAIT_MS = 3000
 
 
 class UnfitFileError(OSError):
@@ -79,6 +82,34 @@ def read_pieces(path: Path | str, limit: int, *, waits: bool = False) -> Iterato
         close_descriptor(descriptor)
     if not left:
         raise _too_large(path, "too many", limit)
+
+
+def read_secret(path: Path | str, limit: int) -> bytes:
+    """Read a file as `read_small` does, or a named or anonymous pipe until its writer closes it.
+
+    A pipe gives its content only once, so that is remembered for later calls.
+    """
+    if not stat.S_ISFIFO(retried(os.stat, path).st_mode):
+        return read_small(path, limit)
+    # An anonymous pipe resolves to a name that is unique, but cannot be opened.
+    return _drain(os.fspath(path), os.path.realpath(path), limit)
+
+
+@cache
+def _drain(path: str, identity: str, limit: int) -> bytes:
+    with open(os.open(path, _OPEN), "rb") as pipe:
+        # The writer of a named pipe may start a moment later. Without one, the read ends at once.
+        poller = select.poll()
+        poller.register(pipe, select.POLLIN)
+        poller.poll(_WRITER_WAIT_MS)
+        os.set_blocking(pipe.fileno(), True)
+        content = pipe.read(limit + 1)
+    if not content:
+        kind = "a pipe" if _is_unnamed(identity) else "a named pipe"
+        raise UnfitFileError(path, f"is {kind} to which nothing was written")
+    if len(content) > limit:
+        raise _too_large(path, "too many", limit)
+    return content
 
 
 def _is_unnamed(path: Path | str) -> bool:
