@@ -91,6 +91,7 @@ class _CheckpointFile(Struct, frozen=True, omit_defaults=True):
     state: msgspec.Raw
     lease: int = 0
     sealed: bytes = b""
+    compared_at: int = 0
 
 
 class Checkpoint[State]:
@@ -101,6 +102,7 @@ class Checkpoint[State]:
     failure of the storage is passed to it instead of being raised. `cipher` seals the state.
 
     `lease` is the lease in PD under which hosts may be writing, or 0. It is stored with the state.
+    So is `compared_at`, a time before the first load as of which the data is compared, or 0.
     `permit` does for a local worker what `guard` does for this process.
     """
 
@@ -121,7 +123,7 @@ class Checkpoint[State]:
         self._is_changed = False
         self.is_kept = not storage.discards
         self.state: State | None = None
-        self.lease = 0
+        self.lease = self.compared_at = 0
         self.permit = LockPermit()
 
     def read(self, kind: type[State]) -> bool:
@@ -138,6 +140,7 @@ class Checkpoint[State]:
                 if state is None:
                     return False
                 self.state, self.lease = msgspec.json.decode(state, type=kind), stored.lease
+                self.compared_at = stored.compared_at
         except (msgspec.MsgspecError, ValueError):
             return False
         return True
@@ -186,7 +189,7 @@ class Checkpoint[State]:
         if self._cipher is not None:
             state, sealed = b"null", self._cipher.seal(state, self.name.encode())
         line = msgspec.json.encode(
-            _CheckpointFile(self._subject, msgspec.Raw(state), self.lease, sealed)
+            _CheckpointFile(self._subject, msgspec.Raw(state), self.lease, sealed, self.compared_at)
         )
         return b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode())
 

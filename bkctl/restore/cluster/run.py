@@ -245,7 +245,6 @@ class _ClusterRestore:
         self._commands = Commands(request, plan)
         self._incomplete: list[str] = []
         self._is_unreachable = False
-        self._compared_at = 0
 
     @cached_property
     def _chain(self) -> ChainReader:
@@ -257,7 +256,8 @@ class _ClusterRestore:
         if not (self._is_undisturbed if request.read_back is None else request.read_back):
             return None
         edited = self._ttl.edited
-        later = self._compared_at, edited if self._settings is None else edited | META_KEYS
+        edited = edited if self._settings is None else edited | META_KEYS
+        later = self._checkpoint.compared_at, edited
         return ReadBack(request.what, plan.loaded, plan.schemas, self._layout, *later)
 
     @property
@@ -365,8 +365,8 @@ class _ClusterRestore:
             return
         try:
             check_empty(self._pd, self._stores, self._layout, self._windows)
-            end_ts = self._plan.end_ts
-            self._compared_at = check_not_deleted(self._pd, self._layout, self._windows, end_ts)
+            if now := check_not_deleted(self._pd, self._layout, self._windows, self._plan.end_ts):
+                self._checkpoint.compared_at = now
         except UsageError as not_empty_error:
             if is_started():
                 raise UsageError(

@@ -242,6 +242,9 @@ def test_newer_delete_records_that_hide_api_v2_keys_fail_the_restore(tmp_path, d
             for value in b"newer", None:
                 Transaction(StoreClient(pd, API_V2), pd.tso(), [(deleted, value)], 1).run()
         done = restore(Archive(tmp_path / "repo", ({}, {})), new, tmp_path)
+        if code:
+            again = restore(Archive(tmp_path / "repo", ({}, {})), new, tmp_path, "--resume")
+            assert again.code == code, again.stdout + again.stderr
     assert done.code == code, done.stdout + done.stderr
 
 
