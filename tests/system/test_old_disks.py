@@ -62,6 +62,20 @@ def test_a_backup_of_all_disks_is_that_of_the_survivor(how):
     assert "store 1" not in bkctl("prune", "--storage", "repo", "--keep-last", 1).stdout
 
 
+@pytest.mark.usefixtures("one_process")
+@pytest.mark.parametrize("voters", [[1, 2, 4], [1, 2, 4, 5, 6]])
+def test_an_old_disk_that_still_has_a_voter_is_not_asked_for(tmp_path, voters):
+    kept = region(10, 6, 5, voters, start=b"m")
+    write_disk(tmp_path, 1, [region(40, 6, 9, [1], learners=[2, 3], end=b"m"), kept], CURRENT)
+    write_disk(tmp_path, 2, [region(40, 6, 5, [1, 2, 3], end=b"m"), kept], OLD)
+    for store_id in {4, 5}.intersection(voters):
+        write_disk(tmp_path, store_id, [kept], {b"x": b"new"})
+    done = bkctl("backup", "--db", "tikv*", "--storage", "repo", *QUICK)
+    assert (done.code, saved(), left_out(done)) == (0, CURRENT, [2])
+    asked_for = set(re.findall(r"stores? ([\d, ]+) (?:was|were) not read", done.stderr))
+    assert asked_for == ({"6"} if 6 in voters else set())
+
+
 @pytest.mark.usefixtures("_recovered", "one_process")
 def test_old_disks_alone_stay_readable():
     assert bkctl("backup", "--db", "tikv[23]", "--storage", "repo", *QUICK).code == 0

@@ -436,7 +436,9 @@ class _Sealing:
                     each.store_id for each in quorum.states if is_by_proof(each.replica_statuses)
                 ),
                 *describe_incremental(plan, base),
-                *describe_absent_stores(quorum.choices, [each.store_id for each in quorum.states]),
+                *describe_absent_stores(
+                    quorum.choices, [each.store_id for each in quorum.states], quorum.old_disks
+                ),
             ),
         )
         report = with_keyspaces(report, keyspaces, base, quorum.states[0].ident.api_version)
@@ -498,7 +500,7 @@ class _Sealing:
     def _describe_store_problems(self, quorum: Quorum) -> Iterator[str]:
         """Yield a warning for each missing, stopped or hung store, and each run that has died."""
         is_live = {state.store_id: state.is_live for state in self._all}
-        yield from describe_absent_stores(quorum.choices, is_live)
+        yield from describe_absent_stores(quorum.choices, is_live, quorum.old_disks)
         yield from describe_stopped_stores(is_live)
         if self._confirmer is not None:
             yield from describe_hung_stores(is_live, self._confirmer.request.cluster)

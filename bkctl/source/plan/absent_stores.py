@@ -9,18 +9,22 @@ from bkctl.clients.health.outage import Outage, find_hung_stores, outage_among
 from bkctl.keys import KeyRange
 
 if TYPE_CHECKING:
+    from bkctl.raft.histories import OldDisk
     from bkctl.raft.replica_choice import Choice
     from bkctl.raft.stores import Stores
     from bkctl.source.locks import OnlineCluster
     from bkctl.source.model.context import Reading, ReadPlan
 
 
-def describe_absent_stores(choices: Mapping[int, Choice], read: Collection[int]) -> tuple[str, ...]:
+def describe_absent_stores(
+    choices: Mapping[int, Choice], read: Collection[int], old: Collection[OldDisk] = ()
+) -> tuple[str, ...]:
     """Return a note that names the stores that have voters but were not read, if there are any.
 
-    `choices` has the selected replica by Region ID. `read` has the IDs of the stores read.
+    `choices` has the selected replica by Region ID. `read` has the IDs of the stores read. The
+    `old` disks can still have voters, but must not be included.
     """
-    if not (absent := absent_stores(choices, read)):
+    if not (absent := absent_stores(choices, {*read, *(e.disk.ident.store_id for e in old)})):
         return ()
     names = ", ".join(map(str, absent))
     subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
@@ -70,7 +74,8 @@ def absent_store_notes(stores: Stores) -> tuple[str, ...]:
     """Return a note on the cluster's stores that were not opened; none for a single store."""
     if stores.choices is None or len(stores.sources) + len(stores.old_disks) == 1:
         return ()
-    return describe_absent_stores(stores.choices, {each.ident.store_id for each in stores.sources})
+    read = {each.ident.store_id for each in stores.sources}
+    return describe_absent_stores(stores.choices, read, stores.old_disks)
 
 
 def absent_store_warnings(stores: Stores) -> tuple[str, ...]:
