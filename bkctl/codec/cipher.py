@@ -143,6 +143,14 @@ class Cipher:
         except InvalidTag:
             return None
 
+    def has_sealed(self, sealed: bytes, start: bytes) -> bool:
+        """Return whether this key has sealed data with this `start`; it authenticates nothing."""
+        if len(nonce := sealed[:_NONCE_SIZE]) < _NONCE_SIZE:
+            return False
+        # GCM encrypts in counter mode, from the block with the number 2.
+        stream = BlockCipher(AES(self._derived(_SEALED)), CTR(nonce + (2).to_bytes(4)))
+        return stream.decryptor().update(sealed[_NONCE_SIZE:][: len(start)]) == start
+
     def _derived(self, label: bytes) -> bytes:
         return hmac.digest(self.key, label, "sha256")
 

@@ -268,8 +268,7 @@ class Verifier:
         """
         started_at = time.monotonic()
         backup_dir = open_backup(self._storage, name)
-        public = (e.name for e in self.catalog.backups if e.facts.trust is Trust.PUBLIC)
-        has_other_key = not needs_key and self._cipher is not None and name in public
+        has_other_key = not needs_key and self._cipher is not None and self._has_other_key(name)
         if has_other_key:
             backup_dir = backup_dir.without_key()
         description = check_metadata(backup_dir, schemas=True)
@@ -399,6 +398,23 @@ class Verifier:
             log_range=checked.range,
             corrupt=tuple(corrupt.values()),
         )
+
+    def _has_other_key(self, name: str) -> bool:
+        """Return whether it is credible that the backup `name` was taken with another key.
+
+        Anybody can make a backup look so. It must name that key, and must not lie between two
+        backups of the same data with one key, as no rotation does.
+        """
+        backups = self.catalog.backups
+        own = next((e for e in backups if e.name == name and e.facts.trust is Trust.PUBLIC), None)
+        if own is None or not own.facts.key_check:
+            return False
+        opened = [each for each in backups if each.facts.trust is Trust.AUTHENTICATED]
+        if own.facts.series and any(each.facts.series == own.facts.series for each in opened):
+            return False  # That ID is derived from the key.
+        peers = [each for each in opened if series_key(each) == series_key(own)]
+        earlier = {each.facts.key_check for each in peers if each.as_of < own.as_of}
+        return earlier.isdisjoint(each.facts.key_check for each in peers if each.as_of > own.as_of)
 
     def _findings_of_key(
         self, backup_dir: BackupDir, checked: CheckedMetadata, *, has_key: bool

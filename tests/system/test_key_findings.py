@@ -10,6 +10,7 @@ import shutil
 import pytest
 
 from bkctl.repository.backup_dir.report_file import ENCRYPTED_SEAL, encode_report
+from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog import cache
 from tests.support.console import bkctl
 from tests.support.system.encrypted_site import KEY, EncryptedSite
@@ -50,6 +51,16 @@ def forge(site, name, at=40):
     rewrite_report(site, name, backupmeta_sha256=digest.hexdigest())
 
 
+def disown(site, name, how):
+    """Remove backup.lock, or make it name another key."""
+    if how == "lost":
+        (site.repo / name / "backup.lock").unlink()
+        return
+    claim = json.loads((lock := site.repo / name / "backup.lock").read_bytes())
+    claim["settings"][KEY_CHECK_SETTING] = "0" * 16
+    lock.write_text(json.dumps(claim | {"sealed": ""}))
+
+
 def test_a_wrong_hmac_reaches_status_prune_and_copy(site, intact, tmp_path):
     forge(site, "tue")
     assert (site.run("verify").code, site.run("status").code) == (0, 0)
@@ -88,3 +99,21 @@ def test_a_change_of_an_adopted_backup_is_recorded(site, intact):
     assert [site.run("verify", "old", *key).code for key in ((), KEY, ())] == [0, 5, 5]
     shutil.copy(intact.repo / "old/report.json", site.repo / "old")
     assert [site.run("verify", "old", *key).code for key in (KEY, ())] == [0, 0]
+
+
+@pytest.mark.parametrize("lock", ["lost", "altered"])
+def test_an_altered_iv_does_not_pass_as_another_key(site, lock):
+    forge(site, "mon", at=10)
+    disown(site, "mon", lock)
+    assert site.run("verify", "--all", *KEY).code == 5
+    assert site.run("verify", "mon").code == 5
+
+
+@pytest.mark.parametrize(("name", "lock"), [("mon", "lost"), ("tue", "altered")])
+def test_an_incredible_claim_of_another_key_does_not_pass(site, name, lock):
+    site.backup("wed", 0.2, *KEY)
+    forge(site, name, at=10)
+    disown(site, name, lock)
+    rewrite_report(site, name, sealed=["AAAA"])
+    done = site.run("verify", "--all", *KEY)
+    assert (done.code, "or the file was altered" in done.stdout + done.stderr) == (2, True)

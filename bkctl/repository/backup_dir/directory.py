@@ -42,6 +42,7 @@ from bkctl.repository.backup_dir.public_view import (
     MetadataFilesOnly,
     encode_public_meta,
     encode_public_report,
+    is_sealed_by,
     open_listing,
     split_public_meta,
 )
@@ -570,13 +571,18 @@ class BackupDir:
             sha256 = found.sha256
             self._authenticated = found.attached, sha256
             yield _OpenMeta(found.message, lambda: sha256, Trust.AUTHENTICATED, authentic=found)
-        elif has_label(stored, cipher) or cipher.check_value in str(self._read_claim_fields()):
+        elif has_label(stored, cipher) or self._was_written_with(cipher):
             raise self._forged()
         else:
             raise EncryptedMetaError(
                 f"{self.where}: cannot decrypt {META_NAME}: the key or the method is wrong, or the "
                 "file was altered; check --crypter.method and --crypter.key"
             )
+
+    def _was_written_with(self, cipher: Cipher) -> bool:
+        """Return whether backup.lock or report.json shows that the backup has this key."""
+        is_named = cipher.check_value in str(self._read_claim_fields())
+        return is_named or is_sealed_by(self._public_report(), cipher)
 
     def _forged(self) -> ForgedError:
         return ForgedError(
@@ -730,10 +736,16 @@ class BackupDir:
         """
         if self._cipher is None:
             return None
+        with suppress(CorruptionError):
+            return open_listing(self._public_report(), self._cipher, self.where)
+        return None
+
+    def _public_report(self) -> bytes:
+        """Return report.json of an encrypted backup, or b"" if it is missing or too large."""
         with suppress(CorruptionError), self.open_index(REPORT_NAME) as stored:
             if stored.size <= _MAX_PUBLIC_REPORT_BYTES:
-                return open_listing(stored.stream().take(stored.size), self._cipher, self.where)
-        return None
+                return stored.stream().take(stored.size)
+        return b""
 
     def _read_plain_report(self, *, figures_only: bool) -> Report | None:
         name, where = self.object_name(REPORT_NAME), f"{self.where}: {REPORT_NAME}"

@@ -51,6 +51,7 @@ _PUBLIC_FIELDS = (
 )
 _RANGE_LISTS = frozenset({"covered", "uncovered", "gaps", "lost", "uncertain"})
 _LINE = 4096
+_SECRET_START = json.dumps(['{\n  "format": ']).encode()[:-2]
 _NOT_BOUND = ("format", "min_format", "head_sha256", "sha256")
 
 
@@ -169,6 +170,15 @@ def open_listing(data: bytes, cipher: Cipher, where: str) -> Listing | None:
     unsealed = {name: tuple(document.get(name, ())) for name in ("notes", "minority")}
     has_ranges = document.keys() & _RANGE_LISTS <= json.loads(head).keys()
     return Listing(replace(report, **unsealed), claim.encode(), has_ranges)
+
+
+def is_sealed_by(data: bytes, cipher: Cipher) -> bool:
+    """Return whether this key has sealed a report.json, even if its fields were altered since."""
+    try:
+        sealed = base64.b64decode("".join(json.loads(data)[SEALED_FIELD]))
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return False
+    return cipher.has_sealed(sealed, _SECRET_START)
 
 
 def _context(document: dict[str, Any]) -> bytes:
