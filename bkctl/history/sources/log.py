@@ -64,7 +64,7 @@ from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
 from bkctl.user_data import private, private_key
 from bkctl.verdict.decision import Verdict
-from bkctl.verdict.notice import Message, routine
+from bkctl.verdict.notice import Message, Notice, routine
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -167,7 +167,6 @@ class _LogHistory:
         self._base_lacks_writes = recovery_point(chain) < self._replay_start
         self._passes: RangePasses | None = None
         self._announced: set[int] = set()
-        self._has_checked_unread = False
         log.prefetch(self._replay_start, end_ts, SCHEMA_KEYS)
 
     def use_workers(self, repository: StorageSpec) -> None:
@@ -297,19 +296,21 @@ class _LogHistory:
     def unobserved(self, physical_id: int) -> str:
         if not self._audits_all:
             self._announce_table(physical_id)
-        elif physical_id not in self._announced and not self._has_checked_unread:
+        elif physical_id not in self._announced:
             # An undo of one transaction asks about each table, which may have lost a part of it.
-            self._has_checked_unread = True
-            self._check_unread_tables()
+            self._admit(self._unread_doubts, keys_of_ids([physical_id]))
         self._admit(gap.notice for gap in self._gaps.difference(physical_id))
         return self._gaps.unobserved(physical_id)
 
-    def _check_unread_tables(self) -> None:
-        if self._gaps.has_later_backups:
-            tables = (each for each in self._schemas.all_tables() if not each.database.is_system)
-            parts = map(TablePart, {id for e in tables for id in e.physical_ids} - self._announced)
-            keys = KeySet.of(KeyRange(each.prefix, each.end) for each in parts)
-            self._gaps.check_unread(self._comparable(keys), self._passes)
+    @cached_property
+    def _unread_doubts(self) -> list[Notice]:
+        """The suspicions that remain after the one check of the tables that are not read."""
+        if not self._gaps.has_later_backups:
+            return []
+        tables = (each for each in self._schemas.all_tables() if not each.database.is_system)
+        parts = map(TablePart, {id for e in tables for id in e.physical_ids} - self._announced)
+        keys = KeySet.of(KeyRange(each.prefix, each.end) for each in parts)
+        return self._gaps.check_unread(self._comparable(keys), self._passes)
 
     def ingested(self, physical_id: int) -> str:
         loads = (each for each in self._gaps.loads(physical_id) if each.ts > self.start_ts)

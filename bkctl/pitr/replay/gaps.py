@@ -158,9 +158,18 @@ class GapFinder:
         system = (id for e in self._events.system_tables.values() for id in e.physical_ids)
         self._stated |= own - META_KEYS - keys_of_ids(system)
 
-    def check_unread(self, keys: KeySet, passes: RangePasses | None) -> None:
-        """Check the rows `keys` of tables that are not read, as far as that costs little."""
+    def check_unread(self, keys: KeySet, passes: RangePasses | None) -> list[Notice]:
+        """Check the rows `keys` of tables that are not read, as far as that costs little.
+
+        Return a suspicion about the other tables, unless a recorded comparison has checked them.
+        """
         self._compared.check(keys, passes, is_unread=True)
+        reason = (
+            "the log may lack a part of the transaction in large tables, which have not been "
+            "compared with a later backup; run bkctl verify --log first"
+        )
+        large = keys & self._later.too_large
+        return [Notice(Kind.LOG_UNOBSERVED, {"reason": reason}, large)] if large else []
 
     @property
     def _compared(self) -> LaterBackups:

@@ -64,6 +64,7 @@ class _Step(Struct, frozen=True):
     through: int = 0
     absent: KeySet = NO_KEYS
     differences: tuple[Difference, ...] = ()
+    too_large: KeySet = NO_KEYS
 
 
 class LaterBackups:
@@ -71,6 +72,7 @@ class LaterBackups:
 
     `mismatches` has the proven differences by table ID, and `passed` the keys that have none.
     `suspected` has the differences for which the later backup may be the cause.
+    `too_large` has the keys that were not compared only because of their size.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class LaterBackups:
     ) -> None:
         self._storage, self._base, self._log, self._warn = storage, base, log, warn
         self.mismatches: dict[int, list[Mismatch]] = defaultdict(list)
-        self.passed = NO_KEYS
+        self.passed = self.too_large = NO_KEYS
         self.suspected: dict[Mismatch, None] = {}
         self._positions: list[_Position] = []
         self._readers: dict[str, ChainReader] = {}
@@ -148,6 +150,8 @@ class LaterBackups:
                         self.suspected[mismatch] = None
                     elif mismatch not in self.mismatches[each.table_id]:
                         self.mismatches[each.table_id].append(mismatch)
+                if is_conclusive:
+                    self.too_large = (self.too_large - step.checked) | step.too_large
                 rest = position.keys
                 if not is_conclusive:
                     hinted |= step.checked if end_ts >= at else NO_KEYS
@@ -200,12 +204,13 @@ class LaterBackups:
         known = _Step() if record is None else _recorded(record, keys)
         if not (rest := keys - known.checked - known.absent):
             return known
+        too_large = NO_KEYS
         try:
             pair = self._pair(base, later)
             own = pair.smallest(rest, _MOST_UNREAD_BYTES) if is_unread else rest
             with phase(f"checking the log against the later backup {later.name}"):
                 new, unread = self._compare(pair, later, record, own, passes)
-            unread |= rest - own
+            unread |= (too_large := rest - own)
         except OutageError:
             raise
         except (CorruptionError, DeniedError, ReadError, UsageError) as e:
@@ -219,7 +224,8 @@ class LaterBackups:
         if later.name in self._unreadable and FindingKind.LOG in (e.kind for e in later.findings):
             found += (Difference(each, is_undated=True) for each in sorted(ids_in(unread) - {0}))
         through = min(filter(None, (known.through, new.through)), default=0)
-        return _Step(known.checked | new.checked, through, known.absent | new.absent, tuple(found))
+        checked, absent = known.checked | new.checked, known.absent | new.absent
+        return _Step(checked, through, absent, tuple(found), too_large)
 
     def _compare(
         self,

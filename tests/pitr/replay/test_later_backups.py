@@ -26,6 +26,7 @@ from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.user_data import unmarked
+from bkctl.verdict.decision import Use, Verdict
 from bkctl.verdict.kinds import Level
 from tests.support.br.archives import BrArchive, schema
 from tests.support.br.log_writer import LogWriter
@@ -326,6 +327,23 @@ def test_a_large_table_that_an_undo_does_not_read_is_checked_only_by_a_record(re
             return [is_refused(history, each) for each in (ONE, TWO)]
 
     assert [refused(), refused(TWO), refused()] == [[True, False], [True, True], [True, True]]
+
+
+def test_an_undo_doubts_a_large_table_until_it_has_been_compared(repo, monkeypatch):
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD})
+    monkeypatch.setattr(later_backups, "_MOST_UNREAD_BYTES", 0)
+
+    def exit_code(table_id: int, use: Use) -> int:
+        log, verdict = open_log(LocalStorage(repo.log.finish(100))), Verdict(use=use)
+        with log_history(LocalStorage(repo.path), log, 20, 40, verdict=verdict) as history:
+            assert history.unobserved(table_id) == ""
+        return verdict.exit_code()
+
+    assert [exit_code(each, Use.DELIVER) for each in (TWO, INDEXED)] == [8, 0]
+    with pytest.raises(UsageError, match="may lack a part of the transaction"):
+        exit_code(TWO, Use.OVERWRITE)
+    assert bkctl("verify", *repo.source).code == 0
+    assert exit_code(TWO, Use.OVERWRITE) == 0
 
 
 def test_workers_compare_a_large_read(repo, monkeypatch):
