@@ -20,6 +20,8 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError
@@ -56,10 +58,12 @@ from bkctl.process.capacity import cores
 from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts
-from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.repository.read.lost_keys import advising_skip_damaged
+from bkctl.repository.read.own_directory import enclosing_repository
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
+from bkctl.storage.url import open_storage
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, Needed, SchemaReader
 from bkctl.tidb.tablecodec import META, SCHEMA_KEYS, TablePart, row_of, table_of
 from bkctl.user_data import private, private_key
@@ -105,14 +109,18 @@ def log_history(
     """
     end_ts, verdict = log.range.end_ts if end_ts is None else end_ts, verdict or Verdict()
     log.check_covers(start_ts, end_ts)
-    log = log.checked_by(storage).needed_through(end_ts)
     chain = open_base(storage, log, start_ts, store_id=store_id, cipher=cipher)
-    with (
-        contextlib.closing(ChainValues(storage, chain)) as values,
-        log.spooling(work_dir) as view,
-        readable_schemas(chain, log, work_dir) as with_schemas,
-        advising_skip_damaged(),
-    ):
+    with contextlib.ExitStack() as stack:
+        if repository is not None and (found := enclosing_repository(repository)):
+            repository, name = found
+            parent = replace(repository, salvages_reports=storage.salvages_reports)
+            storage = stack.enter_context(open_storage(parent))
+            chain = open_chain(storage, name, cipher=cipher)
+        log = log.checked_by(storage).needed_through(end_ts)
+        values = stack.enter_context(contextlib.closing(ChainValues(storage, chain)))
+        view = stack.enter_context(log.spooling(work_dir))
+        with_schemas = stack.enter_context(readable_schemas(chain, log, work_dir))
+        stack.enter_context(advising_skip_damaged())
         history = _LogHistory(
             storage, chain, with_schemas, values, view, start_ts, end_ts, work_dir, cluster, verdict
         )

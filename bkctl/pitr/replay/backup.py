@@ -49,6 +49,7 @@ from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.backupmeta.table_meta import TableNotes
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
+from bkctl.repository.read.own_directory import enclosing_repository
 from bkctl.repository.read.table_key_ranges import keys_of_tables
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage
@@ -174,6 +175,9 @@ def _open_replayer(
     request: ReplayRequest, log: LogBackup, cluster: Witness | None
 ) -> Iterator[_Replayer]:
     choice = request.backup
+    if (found := enclosing_repository(choice.storage)) and choice.name in (None, LATEST, found[1]):
+        choice = replace(choice, storage=found[0], name=found[1])
+        request = replace(request, backup=choice)
     at = log.range.end_ts if choice.at is None else choice.at
     log.check_covers(at, at)
     with open_storage(choice.storage) as storage:

@@ -346,6 +346,27 @@ def test_an_undo_doubts_a_large_table_until_it_has_been_compared(repo, monkeypat
     assert exit_code(TWO, Use.OVERWRITE) == 0
 
 
+def test_a_recorded_gap_is_found_from_the_directory_of_the_base(repo):
+    repo.backup("later", 60, {ONE: {1: 2, 2: 30}, TWO: OLD})
+    assert bkctl("verify", *repo.source).code == 5
+    repo.path /= "base"
+    for name in (None, "base", "latest"):
+        (gap,) = repo.read(40, name).gaps
+        assert (row_key(ONE, 1) in gap.keys, row_key(TWO, 1) in gap.keys) == (True, False)
+    assert repo.gaps(29) == ""
+    log, spec = open_log(LocalStorage(repo.log.finish(100))), StorageSpec("local", str(repo.path))
+    with log_history(LocalStorage(repo.path), log, 20, 40, repository=spec) as history:
+        history.expect([KeyRange(TablePart(ONE).prefix, TablePart(ONE).end)])
+        assert [is_refused(history, each) for each in (ONE, TWO)] == [True, False]
+
+
+def test_a_parent_without_records_is_no_repository(repo):
+    repo.backup("later", 60, {ONE: OLD, TWO: OLD})
+    parent, repo.path = repo.path, repo.path / "base"
+    assert repo.read(40).cross_check.backup != "later"
+    assert not (parent / ".bkctl-checks").exists()
+
+
 def test_workers_compare_a_large_read(repo, monkeypatch):
     monkeypatch.setattr(comparison, "_LEAST_BYTES", 1)
     monkeypatch.setattr("bkctl.pitr.replay.backup_pair.sides_of", None)
