@@ -331,6 +331,14 @@ class PdClient:
             else:
                 deadline = self.deadline()
 
+    def listed_regions(self, start: bytes, end: bytes = b"") -> Iterator[Region]:
+        """Yield the Regions of `[start, end)` that PD knows now, without waiting for the others."""
+        while page := list(self._page(start, end)):
+            yield from page
+            if (key := page[-1].end_key) <= start or b"" < end <= key:
+                return
+            start = key
+
     def _page(self, key: bytes, end: bytes) -> Iterator[Region]:
         request = pdpb_pb2.ScanRegionsRequest(
             header=self._header(), start_key=key, end_key=end, limit=_PAGE

@@ -26,7 +26,7 @@ from bkctl.confirm.cluster import ClusterSnapshot
 from bkctl.confirm.queues import StoreQueues
 from bkctl.confirm.rotation import distance, first_cursor
 from bkctl.errors import ClusterError, CorruptionError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process import progress
 from bkctl.repository.backupmeta.meta import BackupFile
 
@@ -103,12 +103,16 @@ class ChangeQuery:
     def ask_rest(self, keys: KeySet, files: Sequence[BackupFile]) -> str:
         """Ask about the `keys` without an answer; return why some still have none, or "".
 
-        Those that fail are tried again, for as long as that helps.
+        Those that fail are tried again, for as long as that helps. A gap in PD's list ends a
+        request, so the keys on each side are asked about separately, and its own come last.
         """
         tried = None
         while (left := keys - KeySet.of(self._totals.answered)) and left != tried:
             self._finders.clear()
-            self.ask(cut_at(tried := left, (each.keys for each in files)))
+            tried, gaps = left, self._cluster.unlisted(left.span)
+            stretches = filter(None, map(left.within, (ALL_KEYS - gaps).ranges))
+            for own in list(stretches) or [left]:
+                self.ask(cut_at(own, (each.keys for each in files)))
         return self._problem if left else ""
 
     def ask(self, ranges: Sequence[KeyRange]) -> None:

@@ -96,12 +96,27 @@ class ClusterSnapshot:
         return keys.within(self._access.window)
 
     def regions(self, keys: KeyRange) -> Iterator[KeyRange]:
-        """Yield the bounds of the Regions that overlap `keys`."""
+        """Yield the bounds of the Regions that overlap `keys`, as far as PD knows them."""
         encode, decode = self._stores.region_key, self._stores.user_key
-        for region in self.pd.scan_regions(encode(keys.start_key), encode(keys.end_key)):
+        for region in self.pd.listed_regions(encode(keys.start_key), encode(keys.end_key)):
             self._check()
             with suppress(CorruptionError):  # A manual split can leave a bound that is not a key.
                 yield KeyRange(decode(region.start_key), decode(region.end_key))
+
+    def unlisted(self, keys: KeyRange) -> KeySet:
+        """Return those of `keys` that are in no Region of PD's list, or none if that is unknown."""
+        encode, decode = self._stores.region_key, self._stores.user_key
+        reached, gaps = encode(keys.start_key), []
+        with suppress(ClusterError, CorruptionError):
+            for region in self.pd.listed_regions(reached, encode(keys.end_key)):
+                self._check()
+                if reached < region.start_key:
+                    gaps.append(KeyRange(decode(reached), decode(region.start_key)))
+                if not (reached := region.end_key):
+                    break
+            else:
+                gaps.append(KeyRange(decode(reached), b""))
+        return KeySet.of(gaps).within(keys)
 
     def scan(self, keys: KeyRange, limit: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Return up to `limit` pairs of `scannable` keys of one Region, and where those end."""

@@ -183,6 +183,8 @@ class _Run:
         if request.base is not None:
             result = replace(result, changes_share=self._changes_share(asked, equal))
         missed = sum(e.weight for e in {*due, *unequal, *left_out} if not sums.has_verdict(e))
+        if (missed or self._no_totals) and (unlisted := asked & cluster.unlisted(asked.span)):
+            self._tell_of_unlisted(unlisted - self._with_confirmed(equal))
         share = self._confirmed_share()
         return replace(
             result,
@@ -406,6 +408,13 @@ class _Run:
             self._sums.different.clear()
             self._sample.unequal = {k: v for k, v in self._sample.unequal.items() if v.corruption}
             raise ClusterError(GC_PASSED)
+
+    def _tell_of_unlisted(self, keys: KeySet) -> None:
+        if keys:
+            self._request.notify(
+                f"the keys {keys} were not compared with TiKV, because PD lists no Region for "
+                "them; check the cluster with pd-ctl region range-holes"
+            )
 
     def _tell_of_repair(self, pieces: list[Piece], *, is_fault: bool) -> None:
         message = (

@@ -140,9 +140,8 @@ class Sample:
         changed = places.among_changes(keys, count // 2) if is_incremental else []
         count = count // 2 if changed else count
         anywhere = places.in_files(count)
-        regions = (each for each in self._cluster.regions(keys.span) if keys.meets(each))
         # Each place is a key, and whether it is among the changes.
-        found = [(key, False) for key in places.at_starts(regions, count)]
+        found = [(key, False) for key in places.at_starts(self._regions(keys, pieces[0]), count)]
         wanted = Counter({False: len(found)})
         tasks = []
         for is_changed, files in enumerate((anywhere, changed)):
@@ -162,6 +161,11 @@ class Sample:
         wanted.subtract(turns.skipped)
         if any(2 * turns.done.count(kind) < total for kind, total in wanted.items()):
             self.failure = self._error
+
+    def _regions(self, keys: KeySet, first: Piece) -> Iterator[KeyRange]:
+        """Yield the Regions of `keys` up to a failure, which must not void other verdicts."""
+        with self._noting(first, b""):
+            yield from filter(keys.meets, self._cluster.regions(keys.span))
 
     def examine(self, piece: Piece) -> bool:
         """Validate a piece's new files and compare all its pairs; return whether it could."""

@@ -138,6 +138,9 @@ class Tikv:
     def changes_since(self, start_ts):
         return SimpleNamespace(problem="this release must not be asked for totals")
 
+    def unlisted(self, keys):
+        return KeySet(())
+
     def regions(self, keys):
         return (keys_of(n).span for n in range(self.world.count))
 

@@ -12,13 +12,20 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.reading import Row
-from tests.support.fake_cluster.records import Lock, versioned
+from tests.support.fake_cluster.records import Lock, encode_key, versioned
+from tests.support.fake_cluster.regions import Regions
 from tests.support.subprocess_runs import beside
 from tests.tidb.made import WRITE_REORG, index, index_key, number, row_key
 
 pytestmark = pytest.mark.thorough
 
 AS_IF_LARGE = "from bkctl.confirm import sample\nrun._LEAST_BYTES, sample.PLACES = 1, 4"
+IMPATIENT = """
+from bkctl.clients.pd import PdClient
+PdClient.__init__ = lambda *given, usual=PdClient.__init__, **own: (
+    usual(*given, **own | {"seconds": 2})
+)
+"""
 LATER = "import time\ntime.time = lambda now=time.time: now() + 60"
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
 ROW = row_key(102, number(1000))
@@ -70,6 +77,20 @@ def test_the_user_sees_the_share_and_tikv_sees_a_background_request(shop, tmp_pa
         key in asked(shop) for key in (b"", b"other", b"\xff" * 40, *shop.cluster.contents())
     )
     assert (night(shop, "--confirm", "none")[0], asked(shop)) == (None, NO_KEYS)
+
+
+@pytest.mark.parametrize("gap", [BOUNDS[1], BOUNDS[-1]], ids=["inside", "last"])
+def test_a_gap_in_the_list_of_regions_leaves_the_other_verdicts(shop, monkeypatch, gap):
+    night(shop)
+    shop.change()
+    usual, start = Regions.scan, encode_key(gap)
+    monkeypatch.setattr(
+        Regions, "scan", lambda *call: [e for e in usual(*call) if e.start != start]
+    )
+    found, said = night(shop, patch=IMPATIENT)
+    assert found["changes_share"] >= 0.5
+    assert found["sampled_pairs"] > 0
+    assert ("PD lists no Region" in said) == (found["changes_share"] < 1)
 
 
 @pytest.mark.parametrize(
