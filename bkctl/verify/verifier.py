@@ -21,6 +21,7 @@ from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup, find_log, read_log_meta
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
+from bkctl.pitr.replay.missing_stores import BaseStores
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups
@@ -374,6 +375,7 @@ class Verifier:
             work_dir=self._work_dir,
             records=None if repository is None else repository._records,
             unchecked_after=partial(_last_base_end, repository),
+            last_base=partial(_last_base, repository),
             allows_gaps=self._allow_gaps,
         ).run()
         if checked.overruled is not None:
@@ -578,6 +580,18 @@ def _last_base_end(repository: Verifier | None, log: LogBackup) -> int:
     bases = [] if repository is None else usable_bases(repository.catalog, log)
     ends = (each.facts.end_ts or 0 for each in bases if each.facts.scope.is_unlimited)
     return max((ts for ts in ends if ts <= log.range.end_ts), default=log.range.start_ts)
+
+
+def _last_base(repository: Verifier | None, log: LogBackup) -> BaseStores | None:
+    """Return the newest backup that `log` continues."""
+    if repository is None:
+        return None
+    bases = (
+        BaseStores(open_backup(repository._storage, each.name), end_ts, each.facts.sequences)
+        for each in usable_bases(repository.catalog, log)
+        if (end_ts := each.facts.end_ts or 0) < log.range.end_ts
+    )
+    return max(bases, key=lambda each: each.end_ts, default=None)
 
 
 def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFinding]:

@@ -38,7 +38,11 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import CheckRecords, log_subject
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
-from bkctl.repository.catalog.log_backup import read_log_range, read_truncation
+from bkctl.repository.catalog.log_backup import (
+    read_log_range,
+    read_store_checkpoints,
+    read_truncation,
+)
 from bkctl.repository.catalog.log_entries import unknown_entry_warnings
 from bkctl.storage.base import Storage
 
@@ -103,6 +107,11 @@ class LogBackup:
         The result does not change when the log grows, or is truncated before that time.
         """
         return self.index.digest(after_ts + 1, through_ts)
+
+    def store_checkpoints(self) -> dict[str, int]:
+        """Read the checkpoint that each store has saved; see `read_store_checkpoints`."""
+        with self._reporting_corruption():
+            return read_store_checkpoints(self._storage, self._backup_dir)
 
     def warnings(self) -> list[str]:
         """Return the warnings that concern every use of the log."""

@@ -36,6 +36,7 @@ from bkctl.pitr.replay.later_backups import LaterBackups
 from bkctl.pitr.replay.loads import Load, RecordedLoads
 from bkctl.pitr.replay.loss_signs import LossSign, SignFinder, settings_ids
 from bkctl.pitr.replay.mismatches import Mismatch
+from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
 from bkctl.pitr.replay.point_restores import loader_in
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
 from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
@@ -226,7 +227,15 @@ class GapFinder:
                 lambda: settings_ids(self._base.tables(_SYSTEM)),
                 self._was_outage,
             )
-        return self._signs[after_ts].first(keys)
+        store = self._missing_store if after_ts < self._log.end_ts else None
+        return store or self._signs[after_ts].first(keys)
+
+    @cached_property
+    def _missing_store(self) -> LossSign | None:
+        base = self._base.chain.chain.backups[-1]
+        sequences = base.report.store_sequences if base.report else ()
+        stores = BaseStores(base.backup_dir, base.meta.end_version, sequences)
+        return missing_store(self._log.log, stores)
 
     def _was_outage(self, after_ts: int, through_ts: int) -> bool:
         """Return whether later backups show in any tables that the log is complete in a time range.

@@ -85,7 +85,7 @@ def read_log_range(
     such range, and StorageError if the storage fails.
     """
     start_ts = max(task_start_ts, truncated_to, read_truncation(backup_dir))
-    checkpoints = _read_checkpoints(storage, backup_dir)
+    checkpoints = read_store_checkpoints(storage, backup_dir)
     # A task has written nothing before its first flush.
     if not checkpoints and list_log_folders(storage, backup_dir, LOG_DATA_FOLDER):
         raise CorruptionError(
@@ -94,7 +94,7 @@ def read_log_range(
             "copy has just begun",
             remedy="Try again later, or use another copy",
         )
-    end_ts = max([task_start_ts, *checkpoints])
+    end_ts = max([task_start_ts, *checkpoints.values()])
     if start_ts > end_ts:
         raise CorruptionError(
             f"{backup_dir.where}: br log truncate removed the log before {describe_ts(start_ts)}, "
@@ -122,18 +122,24 @@ def _read_small(backup_dir: BackupDir, name: str) -> bytes:
         return reader.read_at(0, _MAX_TEXT)
 
 
-def _read_checkpoints(storage: Storage, backup_dir: BackupDir) -> list[int]:
-    """Return the intact checkpoints. Each store saves that of the entire task, so one suffices."""
+def read_store_checkpoints(storage: Storage, backup_dir: BackupDir) -> dict[str, int]:
+    """Map each store's ID, as text, to its checkpoint, or to 0 if its file is corrupt.
+
+    Each store saves the checkpoint of the entire task, so one intact file suffices.
+    """
     names = list_log_files(storage, backup_dir, CHECKPOINT_FOLDER)
     files = {name: _read_small(backup_dir, name) for name in names if name.endswith(".ts")}
-    intact = [data for data in files.values() if len(data) == _CHECKPOINT_SIZE]
+    intact = {name: data for name, data in files.items() if len(data) == _CHECKPOINT_SIZE}
     if files and not intact:
         name, data = min(files.items())
         raise CorruptionError(
             f"{backup_dir.where}: the checkpoint file {name} has {len(data)} bytes instead of 8; "
             "the log backup is corrupt"
         )
-    return [int.from_bytes(data, "little") for data in intact]
+    return {
+        name.rpartition("/")[2].removesuffix(".ts"): int.from_bytes(intact.get(name, b""), "little")
+        for name in files
+    }
 
 
 def read_truncation(backup_dir: BackupDir) -> int:

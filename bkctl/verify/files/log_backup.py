@@ -33,6 +33,7 @@ from bkctl.pitr.replay.loss_signs import (
     SignFinder,
     no_flush,
 )
+from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
@@ -86,6 +87,7 @@ class LogChecker:
     `deep`, their records are also checked, and with `joins`, that every Put has its value.
     The names of the `.meta` files are compared with those in `records`, and added to them.
     Signs of lost files count from the time that `unchecked_after` returns, unless it `allows_gaps`.
+    The log must have every store of the backup `last_base`.
     """
 
     def __init__(
@@ -100,9 +102,11 @@ class LogChecker:
         work_dir: Path | None = None,
         records: CheckRecords | None = None,
         unchecked_after: Callable[[LogBackup], int] = lambda log: log.range.start_ts,
+        last_base: Callable[[LogBackup], BaseStores | None] = lambda log: None,
         allows_gaps: bool = False,
     ) -> None:
         self._unchecked_after, self._allows_gaps = unchecked_after, allows_gaps
+        self._last_base = last_base
         self._records, self._flushes = records, list[Flush]()
         self._storage, self._backup_dir, self._keys = storage, backup_dir, keys
         self._reads, self._deep, self._joins, self._work_dir = reads, deep, joins, work_dir
@@ -354,11 +358,14 @@ class LogChecker:
             self._report(path, e, min_ts)
 
     def _check_signs(self) -> None:
-        """Report a sign of lost flushes. All but one need the records of TiDB's small tables."""
+        """Report a sign of lost flushes. Most need the records of TiDB's small tables."""
         log, found = LogBackup(self._storage, self._backup_dir, self._keys), self._found
         small = [id for id, count in self._table_ids.items() if id > 0 and count <= MOST_RECORDS]
+        base = self._last_base(log)
         sign = None if found.files else no_flush(log)
-        if found.files and found.files_read == found.files and not self._lacks_key:
+        if sign is None and base is not None:
+            sign = missing_store(log, base)
+        if sign is None and found.files and found.files_read == found.files and not self._lacks_key:
             log.index.only_tables = {0, DDL_JOB_TABLE, *FIRST_TABLES, *small}
             window = LogWindow(log, self._unchecked_after(log), log.range.end_ts, self._work_dir)
             settings = [id for id in FIRST_TABLES if id in self._table_ids]
