@@ -9,6 +9,7 @@ from bkctl.keys import ALL_KEYS, KeyRange
 from bkctl.pitr.replay.comparison_record import write_record
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import Catalog
+from bkctl.repository.catalog.log_backup import METADATA_FOLDER
 from bkctl.repository.catalog.log_comparisons import Extent, LastComparison, write_last_comparison
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.verify.level import Level
@@ -87,6 +88,8 @@ def _checked_again(before: Sequence[OpenFinding], found: Verification) -> Iterat
     levels, subset = _LEVELS[: _LEVELS.index(found.level.value) + 1], found.part_read
     for each in () if found.errors else before:
         was_read = subset is None or each.file in subset.names or each.level == Level.SIZE.value
+        if found.lacks_log_key and each.file == METADATA_FOLDER and each.level != Level.SIZE.value:
+            continue  # It is a sign of lost files.
         if each.kind is FindingKind.FILES and each.level in levels and was_read:
             yield each
 

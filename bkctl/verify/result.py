@@ -47,6 +47,8 @@ class Verification(Struct, frozen=True):
     - `uncovered`: the keys that the backup chain never covered.
     - `part_read`: set if only a subset of the files was read.
     - `notices`: informational messages.
+    - `not_checked`: warnings about the parts of the requested check that have no answer.
+    - `lacks_log_key`: the records of a log were not searched for signs of lost files.
     - `damaged_keys`: the key ranges of the corrupt or missing SST files.
     - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
     - `lost`, `uncertain`: the key ranges that make the backup partial.
@@ -94,6 +96,8 @@ class Verification(Struct, frozen=True):
     denial: str = ""
     adoption_id: str = ""
     unusable_bases: frozenset[str] = frozenset()
+    not_checked: tuple[str, ...] = ()
+    lacks_log_key: bool = False
 
     @property
     def status(self) -> str:
@@ -144,6 +148,8 @@ class Verification(Struct, frozen=True):
             document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
         if self.notices:
             document["notices"] = list(self.notices)
+        if self.not_checked:
+            document["not_checked"] = list(self.not_checked)
         if self.not_compared:
             document["not_compared"] = list(self.not_compared)
         if self.holes:

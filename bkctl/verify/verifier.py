@@ -80,6 +80,10 @@ if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
 
 _SHOWN_FILES = 5
+_NO_LOG_KEY = (
+    "the log is encrypted, so it was not searched for signs of lost files; specify "
+    "--log.crypter.key-file or --log.master-key"
+)
 _FOUND_BY_HASHING = (WRONG_HASH, UnreadableFileError.FINDING)
 
 
@@ -387,6 +391,7 @@ class Verifier:
         corrupt |= _to_record(checked.signs, Level.SIZE if level is Level.SIZE else Level.SHA256)
         for warning in unknown_entry_warnings(self._storage, backup_dir):
             self._notify(warning)
+        lacks_key = checked.lacks_key and subset is None  # A subset shows no signs with the key.
         return Verification(
             backup_dir.name,
             level,
@@ -399,6 +404,8 @@ class Verifier:
             notices=tuple(checked.notices),
             log_range=checked.range,
             corrupt=tuple(corrupt.values()),
+            not_checked=(_NO_LOG_KEY,) if lacks_key else (),
+            lacks_log_key=lacks_key,
         )
 
     def _has_other_key(self, name: str) -> bool:

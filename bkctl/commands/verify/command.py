@@ -94,7 +94,7 @@ A br log backup is verified with --log URL, or by name if it is in the repositor
 its time range, and checks its data files at the chosen level. With a repository, it also applies
 the log to a backup, and compares the result with the next backup (the named or the newest one), and
 with the stores of --against. Without --against, --level size and --subset skip the comparison.
-Only the comparison and --level deep need the key of an encrypted log.
+Without the key of an encrypted log, verify checks only its hashes, and warns.
 
 With --all, several names, or both --storage and --log, --json prints a list. --store-id limits the
 newest backup or --all to one store.
@@ -393,6 +393,8 @@ class _Run:
         from bkctl.ui.reports.verifications import print_verification, verification_document
 
         self._found.append(found)
+        for each in found.not_checked:
+            log.warning("not_checked", f"{found.name}: {each}", name=found.name)
         if not self._options.output.json:
             print_verification(page := Page.of_stdout(), found)
             if without_hmac:

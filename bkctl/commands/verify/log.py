@@ -44,6 +44,9 @@ def with_comparisons(
     """
     if found.log_range is None:
         return found  # The damage has been reported.
+    if found.lacks_log_key:  # The signs are all that checks the time after the newest backup.
+        reasons, extent = found.not_checked, Extent.INCOMPLETE
+        found = replace(found, not_checked=(), not_compared=reasons, extent=extent)
     started_at = time.monotonic()
     try:
         comparer = LogComparer(request, workers, found)

@@ -99,6 +99,8 @@ def _print_verdict(page: Page, found: Verification) -> None:
         verdict = "valid, but the stores' replicas differ"
     if found.status == "differs" and found.log_comparisons:
         verdict = "the files are valid, but a point-in-time restore would be wrong"
+    if found.status == "ok" and found.not_checked:
+        verdict = "valid as far as it was checked"
     if found.status == "ok" and found.not_compared:
         extent = "compared only in part" if found.log_comparisons else "not compared"
         verdict = f"the files are valid, but the log was {extent}"

@@ -60,6 +60,7 @@ class LogCheck(Struct):
     The range ends before the first damage. `vanished` are the `findings` about files that an
     earlier check saw. `unrecorded` is the error that kept the files' names from being remembered.
     `signs` are the `findings` that only suggest lost files, and `overruled` is a sign that is none.
+    If the check `lacks_key`, it has only hashed the stored bytes, which show few signs.
     """
 
     range: LogRange | None = None
@@ -72,6 +73,7 @@ class LogCheck(Struct):
     signs: list[Finding] = []
     unrecorded: str = ""
     overruled: LossSign | None = None
+    lacks_key: bool = False
 
 
 class _FileTimes(Struct, frozen=True):
@@ -114,7 +116,7 @@ class LogChecker:
         self._found = LogCheck()
         self._table_ids = Counter[int]()  # with their numbers of records
         self._damaged_from = MAX_TS
-        self._has_restores = self._lacks_key = False
+        self._has_restores = False
         self._first_needed = 0  # The oldest start timestamp of a commit in the range.
         # The parts of each missing file, reduced to their times.
         self._absent: dict[str, list[_FileTimes]] = {}
@@ -169,6 +171,8 @@ class LogChecker:
             return f"{text}; its checkpoint has not advanced, so it has no changes yet"
         if found.files_read < found.files:
             return f"{text}; not all of its data files were read"
+        if found.lacks_key:
+            return f"{text}; only the hashes of its data files were checked"
         return (
             f"{text}; any time in this range can be restored from an earlier backup that also "
             f"ends in it, except for {'restored tables, ' if self._has_restores else ''}indexes "
@@ -339,7 +343,7 @@ class LogChecker:
         has_no_key = self._keys == NO_LOG_KEYS and not self._deep
         try:
             if has_no_key and all(part.info.encryption.checksum for part in parts):
-                self._lacks_key = True
+                found.lacks_key = True
                 for part in parts:
                     self._reader.check_stored(part)
                 return
@@ -365,7 +369,7 @@ class LogChecker:
         sign = None if found.files else no_flush(log)
         if sign is None and base is not None:
             sign = missing_store(log, base)
-        if sign is None and found.files and found.files_read == found.files and not self._lacks_key:
+        if sign is None and found.files and found.files_read == found.files and not found.lacks_key:
             log.index.only_tables = {0, DDL_JOB_TABLE, *FIRST_TABLES, *small}
             window = LogWindow(log, self._unchecked_after(log), log.range.end_ts, self._work_dir)
             settings = [id for id in FIRST_TABLES if id in self._table_ids]

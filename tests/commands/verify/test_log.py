@@ -10,7 +10,7 @@ import pytest
 from bkctl.keys import KeyRange
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.storage.local import LocalStorage
-from bkctl.tidb.tablecodec import TablePart
+from bkctl.tidb.tablecodec import TablePart, string_key
 from examples.make_store import END_TS, MID_TS
 from tests.support.br import log_migrations
 from tests.support.br.archives import BrArchive, schema
@@ -126,6 +126,22 @@ def test_a_comparison_without_its_key_is_no_pass_until_it_is_made(repo: Path, tm
     status = bkctl("status", *source, "--json")
     assert warning not in status.stderr
     assert status.document["log"]["compared"]["extent"] == "complete"
+
+
+def test_a_search_for_signs_without_the_key_is_no_pass_and_clears_none(tmp_path: Path) -> None:
+    backup(tmp_path / "repo/base", 100, BASE)
+    log = LogWriter(tmp_path / "log", 90, key=bytes(32))
+    for ts, version in ((120, b"7"), (140, b"9")):
+        log.put(string_key(b"SchemaVersionKey"), version, ts - 1, ts)
+    alone = "--log", log.finish(250)
+    source = "--storage", tmp_path / "repo", *alone
+    hashed = bkctl("verify", *alone, "--warnings-only")
+    assert (hashed.code, "not searched for signs" in hashed.stderr) == (0, True)
+    assert "can be restored" not in bkctl("verify", *alone).stdout
+    assert bkctl("verify", *source, "--log.crypter.key", bytes(32).hex()).code == 5
+    assert bkctl("verify", *source).code == 8
+    status = bkctl("status", *source, "--json").document["log"]
+    assert (status["status"], status["verified"]) == ("damaged", None)
 
 
 def test_a_log_without_two_backups_warns(repo: Path, tmp_path: Path) -> None:
