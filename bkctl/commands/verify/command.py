@@ -10,11 +10,9 @@ from typing import TYPE_CHECKING
 import typer
 from msgspec import structs
 
-from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import notify
-from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.region_map import naming_region_map
-from bkctl.commands.options.repository import Backups
 from bkctl.commands.options.topology import AGAINST_CLUSTER
 from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.runtime import command_reporting as tasks
@@ -91,10 +89,10 @@ similar size and a file always stays in the same one, so seven runs read everyth
 reads the next 5% each day. Backup metadata, file names and sizes are still checked for all files.
 
 A br log backup is verified with --log URL, or by name if it is in the repository. verify reports
-its time range, and checks its data files at the chosen level. With a repository, it also applies
-the log to a backup, and compares the result with the next backup (the named or the newest one), and
-with the stores of --against. Without --against, --level size and --subset skip the comparison.
-Without the key of an encrypted log, verify checks only its hashes, and warns.
+its time range, and checks its data files at the chosen level. With a repository, also a
+configured one, it applies the log to a backup, and compares the result with the next backup (the
+named or the newest one), and with the stores of --against. Without --against, --level size and
+--subset skip the comparison. Without an encrypted log's key, verify checks only hashes, and warns.
 
 With --all, several names, or both --storage and --log, --json prints a list. --store-id limits the
 newest backup or --all to one store.
@@ -157,7 +155,9 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
         notify=_notify,
     )
     is_asked = bool(names or every or is_against)
-    has_backups, has_log = _targets(ctx, backups, log_backup, asks_for_backups=is_asked)
+    has_log = log_backup.log_url is not None
+    # If the command line names only the log, a configured repository serves only to check it.
+    has_backups = is_asked or not has_log or bool(backups.storage and is_typed(ctx, "storage"))
     run = _Run(options, stores, cipher)
     ctx.with_resource(sqlite_files_in(options.access.work_dir))
 
@@ -170,14 +170,16 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
             log.warning("log_stalled", warning)
         return found
 
-    if not has_backups:
+    if not (has_backups or backups.storage):
         place = None if stores.remote is None else ReadPlace(reason=_LOG_IS_LOCAL)
         run.add(structs.replace(verify_log(), read_on=place))
     else:
         spec, log_spec = backups.spec(cipher), log_backup.spec() if has_log else None
         with open_verifier(spec) as verifier, stores.reached(spec, log_spec) as (reached, readers):
             verifier.workers.hosts = readers
-            chosen, newest = _chosen(verifier, names, backups.store_id, every=every)
+            chosen, newest = (
+                _chosen(verifier, names, backups.store_id, every=every) if has_backups else ([], [])
+            )
             logs = sorted(verifier.nested_logs().intersection(chosen))
             others = [each for each in chosen if each not in logs]
             run.verify_backups(verifier, spec, others, newest, reached, is_alone=len(chosen) == 1)
@@ -492,19 +494,6 @@ def _needing_key(
     if newest and newest[0] in known and chains.base_problem(known[newest[0]]):
         chain = newest[:1]  # The verification reports a base that has another key.
     return {*chain, *(() if options.every else names)}
-
-
-def _targets(
-    ctx: typer.Context, backups: Backups, log_backup: LogOptions, *, asks_for_backups: bool
-) -> tuple[bool, bool]:
-    """Return whether to verify the repository's backups, and whether to verify the log at --log.
-
-    If the command line names only the log, a configured repository is ignored.
-    """
-    if log_backup.log_url is None:
-        return True, False
-    names_backups = asks_for_backups or bool(backups.storage and not value_origin(ctx, "storage"))
-    return names_backups, True
 
 
 def _record_outcome(found: list[Verification], document: object, name: str) -> None:

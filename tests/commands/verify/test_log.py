@@ -144,6 +144,14 @@ def test_a_search_for_signs_without_the_key_is_no_pass_and_clears_none(tmp_path:
     assert (status["status"], status["verified"]) == ("damaged", None)
 
 
+def test_a_configured_repository_is_compared_with_the_log(repo: Path, tmp_path: Path) -> None:
+    words = "verify", "--log", log_of(tmp_path / "log", lacks=(2,)), "--json"
+    env = {"BKCTL_STORAGE": str(repo)}
+    outcome = bkctl(*words, env=env)
+    assert (outcome.code, outcome.document["status"]) == (5, "differs")
+    assert bkctl(*words, "--ignore-setting", "storage", env=env).code == 0
+
+
 def test_a_log_without_two_backups_warns(repo: Path, tmp_path: Path) -> None:
     source = "--storage", repo, "--log", log_of(tmp_path / "log", end_ts=150)
     outcome = bkctl("verify", *source, "--warnings-only")
