@@ -40,7 +40,7 @@ def record_backup(records: CheckRecords, backup: BackupSummary, found: Verificat
             _record_count(records, backup, FindingKind.STORE, count, message, keys=keys.span)
     if found.damages or found.errors:
         return
-    if found.rows is not None:
+    if found.rows is not None and (found.rows.findings or found.level is Level.ROWS):
         count = found.rows.findings
         message = f"rows, indexes or ID counters are inconsistent (findings: {count:,})"
         _record_count(records, backup, FindingKind.ROWS, count, message)

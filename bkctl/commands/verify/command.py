@@ -434,7 +434,7 @@ class _Run:
             found, spec, self._cipher, self._listener(), workers, self._options.access.work_dir
         )
         seconds = round(found.seconds + time.monotonic() - started, 3)
-        return structs.replace(found, level=Level.ROWS, seconds=seconds)
+        return structs.replace(found, seconds=seconds)
 
     def _with_tables(self, found: Verification, spec: StorageSpec) -> Verification:
         """Return the verification result `found`, with the tables that its damage affects.

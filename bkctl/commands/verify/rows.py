@@ -13,6 +13,7 @@ from bkctl.repository.read.chain_reader import open_chain
 from bkctl.source.model.context import RunContext
 from bkctl.source.workers import backup_workers
 from bkctl.storage.url import open_storage
+from bkctl.verify.level import Level
 from bkctl.verify.rows.backups import check_chain
 
 if TYPE_CHECKING:
@@ -34,8 +35,9 @@ def with_row_check(
     """Check a backup's rows and indexes, and add the result to its verification `found`.
 
     The check covers the entire backup chain. It is skipped if the files are corrupt or were not
-    read.
+    read. If tables are left unchecked, the result keeps the level of the files' check.
     """
+    level, found = found.level, replace(found, level=Level.ROWS)
     if found.damages or found.errors:
         return found
     # With hosts, local workers are not started in advance.
@@ -49,4 +51,6 @@ def with_row_check(
             report = check_chain(spec, reader, context, jobs, work_dir)
     except (CorruptionError, StorageError, UsageError) as e:
         return replace(found, errors=(f"cannot check the rows: {e}",))
+    if report.shortfall:
+        found = replace(found, level=level, not_checked=(*found.not_checked, report.shortfall))
     return replace(found, rows=report, errors=report.errors)

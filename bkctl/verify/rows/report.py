@@ -129,3 +129,12 @@ class RowReport(Struct, frozen=True):
     def findings(self) -> int:
         """The number of findings of all kinds."""
         return len(self.mismatches) + len(self.undecodable) + len(self.counters)
+
+    @property
+    def shortfall(self) -> str:
+        """What was not checked, apart from tables that are changing and the check's own limits."""
+        if self.obstacle:
+            return f"rows were not checked, because {self.obstacle}"
+        if any(each.reason in (Skip.INCOMPLETE, Skip.UNKNOWN_SCHEMA) for each in self.skipped):
+            return "some tables were not checked, because keys or definitions cannot be read"
+        return ""

@@ -112,3 +112,18 @@ def test_a_corrupt_schema_does_not_end_the_run(tmp_path):
         ("b", "ok"),
     ]
     assert done.code == 1
+
+
+@pytest.mark.parametrize("has_schemas", [False, True])
+def test_unchecked_rows_are_no_pass_of_that_level(tmp_path, has_schemas):
+    archive, part = BrArchive(tmp_path / "b", start_version=0, end_version=100), TablePart(TABLE)
+    if has_schemas:
+        entry = schema("shop", "orders", TABLE)
+        entry.table = json.dumps(definition() | {"cols": 7}).encode()
+        archive.meta.schemas.append(entry)
+    archive.add("write", [put(row_key(1), 50, b"a")], (part.prefix, part.end))
+    archive.publish()
+    done = bkctl("verify", "--storage", tmp_path, "--level", "rows", "--jobs", 1, "--warnings-only")
+    assert (done.code, "were not checked, because" in done.stderr) == (0, True)
+    (chain,) = bkctl("status", "--storage", tmp_path, "--json").document["chains"]
+    assert chain["verified"]["level"] == "deep"
