@@ -182,8 +182,12 @@ def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):
         0,
         True,
     )
+    assert "tue: only its hashes were checked" in done.stderr
     assert site.run("scan", "tue", *OTHER_KEY).code == 2
     assert {"mon", "tue"} <= site.pruned("--keep-last", 1, *OTHER_KEY)
+    site.backup("a-rotated", 1, *FILTER, *OTHER_KEY)
+    for scheduled in (("--all",), ("--level", "deep")):
+        assert "only its hashes" not in site.run("verify", *scheduled, *OTHER_KEY).stderr
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -240,10 +240,14 @@ class _Run:
         run, unless it is the only item to verify (`is_alone`).
         """
         from bkctl.repository.catalog.adoption import unauthenticated_in
+        from bkctl.repository.catalog.latest import rotated_series
 
         chains, known = verifier.catalog.chains, {e.name: e for e in verifier.catalog.backups}
         wanted, hosts = set(names), verifier.workers.hosts
-        keyed = _needing_key(verifier, names, newest, self._options)
+        keyed, level = _needing_key(verifier, names, newest, self._options), self._options.level
+        # Without --all, nobody has asked for the chain that a key rotation has left behind.
+        rotated = () if self._options.every else rotated_series(known.values())
+        retired = {n for n, e in known.items() if (e.facts.cluster_id, e.facts.series) in rotated}
 
         def verified(name: str, bases: list[str] | None = None) -> dict[str, object]:
             if name not in self._done:
@@ -263,7 +267,9 @@ class _Run:
                 if is_named or bases is not None:
                     found = self._with_rows(found, spec, verifier.workers)
                 verifier.record(found)
-                found = verifier.adopt(found)
+                found = _noting_shortfalls(
+                    verifier.adopt(found), None if name in retired else level
+                )
                 if is_named and bases is None and name in known:
                     found = self._noting_bases(found, chains, known[name], wanted)
                 found = _with_place(self._with_tables(found, spec), hosts)
@@ -448,6 +454,24 @@ class _Run:
         tables = tables_by_key()
         names = {name for keys in found.damaged_keys.ranges for name in tables.of(keys)}
         return structs.replace(found, damaged_tables=tuple(sorted(names)))
+
+
+def _noting_shortfalls(found: Verification, asked: Level | None) -> Verification:
+    """Return `found` with warnings if it lacks the `asked` level, or a part of its comparison."""
+    reasons = list(found.not_checked)
+    if found.level is Level.SHA256 and asked in (Level.DEEP, Level.ROWS):
+        reasons.append("only its hashes were checked; to check its records, specify its key")
+    if (compared := found.differences) is not None:
+        if count := compared.since.changed + compared.since.gone:
+            reasons.append(
+                "keys whose old versions GC has removed were not compared with the store "
+                f"({count:,}); run the comparison sooner after a backup"
+            )
+        if compared.alone:
+            reasons.append(f"its base backups were not compared with the store: {compared.alone}")
+    if found.replicas is not None and found.replicas.gaps:
+        reasons.append(found.replicas.gaps)
+    return structs.replace(found, not_checked=tuple(reasons))
 
 
 def _with_place(found: Verification, hosts: BackupHosts | None) -> Verification:

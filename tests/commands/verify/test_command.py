@@ -266,6 +266,7 @@ def test_chain_differences_are_reported_with_known_and_unknown_causes(
     assert (
         "  1 key has changed since the backup, and the store no longer has the old" in done.stdout
     )
+    assert "were not compared with the store (2)" in done.stderr
     with fake_pd(answering(b'{"gc_safe_point": 220}')) as pd:
         told = verify(*options, "--pd", pd.address, "--json").document["differences"]
     assert told == {
