@@ -16,16 +16,19 @@ from bkctl.codec.tso import IN_FLIGHT, format_ts
 from bkctl.errors import CorruptionError, DamagedBackupError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.pitr.replay.backup_pair import BackupPair, is_trusted
+from bkctl.pitr.replay.backup_pair import BackupPair, is_same_site, is_trusted
 from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.checks import CheckRecords, log_subject
+from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.log_comparisons import Extent
+from bkctl.repository.catalog.log_comparisons import Extent, compared_up_to
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
@@ -125,7 +128,8 @@ class LogComparer:
     def with_backups(self, names: Sequence[str] | None, *, is_optional: bool) -> None:
         """Compare the replayed log backup with later backups, and add the results to `found`.
 
-        `names` selects the backups: None means all, and an empty sequence the newest usable backup.
+        `names` selects the backups: None means all, and an empty sequence the newest usable backup,
+        with those that were taken between the last comparison and it.
         If no backup can be compared, a warning says so, unless the comparison `is_optional`.
         """
         usable = {each.name: each for each in later_backups(self._catalog, self._log)}
@@ -140,6 +144,7 @@ class LogComparer:
                     )
                 self._with_backup(usable[name])
             if names is not None and not names and self.found is not before:
+                self._catch_up(list(usable.values()), usable[name])
                 break
         if self.found is before and not is_optional:
             reason = (
@@ -148,6 +153,24 @@ class LogComparer:
             )
             self._is_due = bool(names) or not self._awaits_second_backup(list(usable.values()))
             self.found = _skipping(self.found, [reason], Extent.NO_BACKUPS)
+
+    def _catch_up(self, usable: Sequence[BackupSummary], compared: BackupSummary) -> None:
+        """Compare the backups that runs have passed over, and tell if the log is behind one."""
+        log, end_ts = self._log, compared.facts.end_ts or 0
+        subject = log_subject(log.cluster_id, log.task_start_ts)
+        since = compared_up_to(CheckRecords(self._storage), subject) or end_ts
+        passed = {
+            ts: each
+            for each in reversed(usable)
+            if since < (ts := each.facts.end_ts or 0) < end_ts and _is_of_job(each, compared)
+        }
+        for each in passed.values():
+            with self._reporting(f"backup {each.name}"), contextlib.suppress(_NoPairError):
+                self._with_backup(each)
+        ahead = (e for e in usable_bases(self._catalog, log) if e.facts.reach > log.range.end_ts)
+        if newest := max(ahead, key=lambda each: each.as_of, default=None):
+            notice = f"the log does not reach backup {newest.name}, so they were not compared"
+            self.found = replace(self.found, notices=(*self.found.notices, notice))
 
     def _awaits_second_backup(self, usable: Sequence[BackupSummary]) -> bool:
         """Return whether the log spans only the newest backup, as its first or by a truncation."""
@@ -366,6 +389,13 @@ class LogComparer:
         except StorageError as e:
             found = _with_remarks(self.found, errors=[f"{head}: {e}"])
             self.found = replace(found, extent=Extent.INCOMPLETE)
+
+
+def _is_of_job(backup: BackupSummary, other: BackupSummary) -> bool:
+    """Return whether two backups have the same data, whichever tool or key has written them."""
+    is_same_scope = backup.facts.scope.is_unlimited or series_key(backup) == series_key(other)
+    is_same_store = backup.facts.store_id == other.facts.store_id
+    return is_same_scope and is_same_store and is_same_site(backup, other)
 
 
 def _sum(results: Sequence[JobResult]) -> ReplayCounts:

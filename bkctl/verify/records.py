@@ -78,7 +78,10 @@ def record_files(
     """
     records.update(subject, found.corrupt, list(_checked_again(before, found)))
     if found.extent is not None:
-        write_last_comparison(records, subject, LastComparison(found.extent, round(time.time(), 3)))
+        ends = (each.end_ts for each in found.log_comparisons if each.later and each.is_complete)
+        end_ts = 0 if found.errors else max(ends, default=0)  # The next run repeats a failed one.
+        last = LastComparison(found.extent, round(time.time(), 3), end_ts)
+        write_last_comparison(records, subject, last)
     if not (found.corrupt or found.errors or found.part_read or found.extent is Extent.INCOMPLETE):
         level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level
         records.add_pass(subject, level.value, time.time())

@@ -40,7 +40,7 @@ def with_comparisons(
     """Compare a verified log backup with the backups `names`, and with the stores `against`.
 
     Return its verification result `found`, with the differences added. An empty `names` selects the
-    newest backup within the log's time range, and None selects all such backups.
+    newest backups within the log's time range, and None selects all such backups.
     """
     if found.log_range is None:
         return found  # The damage has been reported.

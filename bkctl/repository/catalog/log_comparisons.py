@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import Annotated
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from bkctl.errors import ReadError
 from bkctl.repository.catalog.checks import CheckRecords
@@ -25,15 +26,26 @@ class Extent(StrEnum):
 
 
 class LastComparison(Struct, frozen=True):
-    """The last attempt to compare a log, at the Unix time `at`."""
+    """The last attempt to compare a log, at the Unix time `at`.
+
+    `end_ts` is the latest time at which any attempt has compared it with a backup, or 0.
+    """
 
     extent: Extent
     at: Annotated[float, Meta(ge=0, le=1 << 36)]
+    end_ts: Annotated[int, Meta(ge=0)] = 0
 
 
 def write_last_comparison(records: CheckRecords, subject: str, last: LastComparison) -> None:
     """Store `last` for the log `subject`, in place of the attempt before."""
-    records.write(subject, _KIND, last)
+    end_ts = max(last.end_ts, compared_up_to(records, subject))
+    records.write(subject, _KIND, replace(last, end_ts=end_ts))
+
+
+def compared_up_to(records: CheckRecords, subject: str) -> int:
+    """Return the latest time at which the log `subject` was compared with a backup, or 0."""
+    last = read_last_comparison(records, subject)
+    return 0 if last is None else last.end_ts
 
 
 def read_last_comparison(records: CheckRecords, subject: str) -> LastComparison | None:

@@ -91,6 +91,7 @@ def test_a_backup_after_the_checkpoint_is_passed_over(repo: Path, tmp_path: Path
     log = log_of(tmp_path / "log")
     code, found = verify(repo, "--log", log)
     assert (code, found["log_comparisons"][0]["later"]) == (0, "later")
+    assert "does not reach backup newest" in found["notices"][-1]
     for name in ("newest", "base"):
         code, found = verify(repo, name, "--log", log)
         assert (code, "log_comparisons" in found) == (0, False)
@@ -150,6 +151,16 @@ def test_a_configured_repository_is_compared_with_the_log(repo: Path, tmp_path: 
     outcome = bkctl(*words, env=env)
     assert (outcome.code, outcome.document["status"]) == (5, "differs")
     assert bkctl(*words, "--ignore-setting", "storage", env=env).code == 0
+
+
+def test_a_backup_that_a_run_has_passed_over_is_compared_once(repo: Path, tmp_path: Path) -> None:
+    log = log_of(tmp_path / "log")
+    assert verify(repo, "--log", log)[0] == 0
+    for name, end_ts in (("missed", 230), ("newest", 240)):
+        backup(repo / name, end_ts, LATER | {4: (210, b"late"), 5: (220, b"lost")})
+    for expected in ((5, ["newest", "missed"]), (0, ["newest"])):
+        code, found = verify(repo, "--log", log)
+        assert (code, [each["later"] for each in found["log_comparisons"]]) == expected
 
 
 def test_a_log_without_two_backups_warns(repo: Path, tmp_path: Path) -> None:
