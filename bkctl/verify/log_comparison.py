@@ -38,6 +38,7 @@ from bkctl.source.stores import StoreSource, opened_stores
 from bkctl.source.workers import LocalExecutor
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
+from bkctl.user_data import private
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice, Notify, routine
 from bkctl.verify.against.comparison_plan import (
@@ -59,7 +60,7 @@ from bkctl.verify.against.replay_plan import (
     split_keys,
 )
 from bkctl.verify.against.replay_range import ReplaySpec
-from bkctl.verify.against.replay_report import LogComparison
+from bkctl.verify.against.replay_report import Handled, LogComparison
 from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
 from bkctl.verify.files.file import Finding
 from bkctl.verify.jobs.dispatcher import VerifyWorkers
@@ -234,6 +235,22 @@ class LogComparer:
                 record=pair.record(ids, keys, counts) if is_final else None,
             )
             self.found = self._with_results(found, results)
+            self._note_open_questions(found, certainty)
+
+    def _note_open_questions(self, found: LogComparison, certainty: Certainty) -> None:
+        """Add what a comparison with a backup has left open, apart from commits in flight."""
+        if found.undecided and certainty.unsure:
+            reason = (
+                f"the log differs from backup {found.later}, which may lack writes of any age, so "
+                "that is undecided; take a new backup"
+            )
+            self.found = _skipping(self.found, [reason], Extent.INCOMPLETE)
+        if tables := found.handled.get(Handled.NOT_IN_BASE):
+            reason = (
+                f"tables of backup {found.later} that backup {found.base} lacks were not compared "
+                f"with the log ({len(tables):,}, such as {private(tables[0])})"
+            )
+            self.found = replace(self.found, not_checked=(*self.found.not_checked, reason))
 
     def _hosts_reaching(self, *readers: ChainReader) -> Workers | None:
         backups = chain_samples(backup for each in readers for backup in each.chain.backups)

@@ -129,7 +129,8 @@ def comparison_lines(comparisons: Sequence[LogComparison]) -> Iterator[str]:
 
 
 def _lines(found: LogComparison) -> Iterator[str]:
-    verb = "equals" if found.is_complete else "equals the compared part of"
+    is_whole = found.is_complete and not (found.undecided or Handled.NOT_IN_BASE in found.handled)
+    verb = "equals" if is_whole else "equals the compared part of"
     count = f", in {format_count(found.differing_keys, 'key')}" if found.findings else ""
     yield (
         f"backup {found.base} plus the log {'differs from' if found.findings else verb} "

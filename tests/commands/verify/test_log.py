@@ -239,6 +239,35 @@ def test_commits_after_the_recovery_point_are_undecided(own_chain: Path, tmp_pat
         assert (code, found["log_comparisons"][0]["undecided_keys"]) == expected
 
 
+def test_a_backup_without_a_recovery_point_decides_nothing(own_chain: Path, tmp_path: Path) -> None:
+    log = log_of_chain(own_chain, tmp_path / "log")
+    log.put(row_key(100, 10**9), b"its delete is lost", MID_TS, MID_TS + 1)
+    path = own_chain / "incr/report.json"
+    report = json.loads(path.read_text())
+    report["covered"] = [each | {"through": 0} for each in report["covered"]]
+    path.write_text(sealed(report))
+    code, found = verify(own_chain, "--log", log.finish(END_TS))
+    assert (code, "that is undecided" in found["not_compared"][-1]) == (8, True)
+
+
+def test_a_table_that_the_base_lacks_causes_a_warning(tmp_path: Path) -> None:
+    for name, end_ts, tables in (
+        ("base", 100, {5: "orders"}),
+        ("later", 200, {3: "a", 5: "orders"}),
+    ):
+        archive = BrArchive(tmp_path / "repo" / name, end_version=end_ts)
+        for number, table in tables.items():
+            archive.meta.schemas.append(schema("shop", table, number))
+            part = TablePart(number)
+            archive.add("write", [put(row_key(number, 1), 50, b"a")], (part.prefix, part.end))
+        archive.publish()
+    log = LogWriter(tmp_path / "log", 90)
+    log.put(row_key(5, 2), b"late", 209, 210)
+    outcome = bkctl("verify", "--storage", tmp_path / "repo", "--log", log.finish(250))
+    assert (outcome.code, "(1, such as shop.a)" in outcome.stderr) == (0, True)
+    assert "equals the compared part of backup later" in outcome.stdout
+
+
 @pytest.mark.parametrize("is_in_base", [False, True])
 def test_a_table_that_the_filter_of_br_excludes(tmp_path: Path, is_in_base: bool) -> None:
     for name, end_ts in (("base", 100), ("later", 200)):
