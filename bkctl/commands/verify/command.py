@@ -91,8 +91,9 @@ reads the next 5% each day. Backup metadata, file names and sizes are still chec
 A br log backup is verified with --log URL, or by name if it is in the repository. verify reports
 its time range, and checks its data files at the chosen level. With a repository, also a
 configured one, it applies the log to a backup, and compares the result with the next backup (the
-named or the newest one), and with the stores of --against. Without --against, --level size and
---subset skip the comparison. Without an encrypted log's key, verify checks only hashes, and warns.
+named one, or the newest and any since the last run), and with the stores of --against. Without
+--against, --level size and --subset skip the comparison. Without an encrypted log's key, verify
+checks only its hashes, and warns.
 
 With --all, several names, or both --storage and --log, --json prints a list. --store-id limits the
 newest backup or --all to one store.
