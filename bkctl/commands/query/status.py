@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 HELP = """\
 For the backups of each cluster, store, key range and table filter, status shows the restorable
 times, the age, the size of a restore, the last verification, open findings and the next step. With
---log, it adds the times that a br log backup restores, and checks that the log still advances.
+--log, it adds the times that a br log backup restores, and checks that the log still advances and
+that bkctl verify compares it with the backups.
 
 It makes the checks that bkctl restore makes before it reads data, with the same encryption keys,
 and changes nothing. It detects missing and truncated files itself; other corruption shows only
@@ -130,7 +131,7 @@ def _assess_log(
     from bkctl.pitr.replay.backup import find_recorded_gaps
     from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, log_subject
     from bkctl.repository.catalog.health import LogHealth, last_pass
-    from bkctl.repository.catalog.log_comparisons import read_last_comparison
+    from bkctl.repository.catalog.log_comparisons import overdue_warning, read_last_comparison
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 
@@ -142,8 +143,10 @@ def _assess_log(
         verified, findings = last_pass(records, subject, "log"), records.findings(subject)
         health = LogHealth(storage.url, found.cluster_id, found.range, verified, findings)
         health = replace(health, compared=read_last_comparison(records, subject))
-        if not any(each.times_with(health) for each in chains):
+        if (chain := next((each for each in chains if each.times_with(health)), None)) is None:
             return health
+        if overdue := overdue_warning(health.compared, found.range, chain.restorable, time.time()):
+            log.warning("status", overdue)
         latest = BackupChoice(backups.spec(cipher), store_id=backups.store_id, cipher=cipher)
         try:
             return replace(health, gaps=tuple(e.reason for e in find_recorded_gaps(latest, found)))

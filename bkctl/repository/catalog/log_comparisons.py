@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Annotated
 
@@ -10,9 +11,13 @@ from msgspec.structs import replace
 
 from bkctl.errors import ReadError
 from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import DeniedError
 
 _KIND = "last_comparison"
+# A daily check gets two chances, because a backup can end after that day's run.
+_OVERDUE_SECONDS = 48 * 3600
 
 
 class Extent(StrEnum):
@@ -54,3 +59,17 @@ def read_last_comparison(records: CheckRecords, subject: str) -> LastComparison 
         return records.read(subject, _KIND, LastComparison)
     except (DeniedError, ReadError):
         return None
+
+
+def overdue_warning(
+    last: LastComparison | None, log: LogRange, backups: Iterable[BackupSummary], now: float
+) -> str:
+    """Return a warning if no scheduled check seems to compare a log with one job's `backups`."""
+    ends = {ts: e for e in backups if log.start_ts <= (ts := e.facts.end_ts or 0) <= log.end_ts}
+    due = [ends[ts] for ts in sorted(ends)[1:] if last is None or ts > last.end_ts]
+    if not due or (last is not None and now - due[0].created <= _OVERDUE_SECONDS):
+        return ""
+    return (
+        f"the log has not been compared with backup {due[0].name} or a later one, so lost commits "
+        "may go unnoticed; run bkctl verify with --storage and --log every day"
+    )

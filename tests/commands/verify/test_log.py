@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
 import pytest
@@ -161,6 +162,27 @@ def test_a_backup_that_a_run_has_passed_over_is_compared_once(repo: Path, tmp_pa
     for expected in ((5, ["newest", "missed"]), (0, ["newest"])):
         code, found = verify(repo, "--log", log)
         assert (code, [each["later"] for each in found["log_comparisons"]]) == expected
+
+
+def test_status_warns_of_an_overdue_comparison(repo: Path, tmp_path: Path, monkeypatch) -> None:
+    source, now = ("--storage", repo, "--log", log_of(tmp_path / "log")), time.time()
+
+    def is_overdue(name: str, hours: int = 0) -> bool:
+        with monkeypatch.context() as patch:
+            patch.setattr(time, "time", lambda: now + hours * 3600)
+            said = bkctl("status", *source, "--warnings-only").stderr
+        return f"has not been compared with backup {name}" in said
+
+    assert is_overdue("later")
+    assert bkctl("verify", *source, "--subset", "1/1").code == 0
+    assert is_overdue("later")
+    assert bkctl("verify", *source).code == 0
+    backup(repo / "beyond", 300, LATER)
+    assert not is_overdue("", 200)
+    backup(repo / "next", 205, LATER)
+    assert [is_overdue("next", hours) for hours in (30, 50)] == [False, True]
+    assert bkctl("verify", *source).code == 0
+    assert not is_overdue("", 50)
 
 
 def test_a_log_without_two_backups_warns(repo: Path, tmp_path: Path) -> None:
