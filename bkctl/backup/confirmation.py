@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -23,10 +22,8 @@ from bkctl.process.events import DoneRange, JobRange, Listener
 from bkctl.process.phases import phase
 from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.backup_dir.report import Report
-from bkctl.repository.backup_dir.report_confirmation import describe_unsampled
+from bkctl.repository.backup_dir.report_confirmation import describe_unconfirmed
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.summary import join_rules
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.results import LOCKED
 from bkctl.storage.base import Storage
@@ -169,30 +166,14 @@ class Confirmer:
             )
             with phase("comparing the backup with TiKV"):
                 found = confirm(Draft(report, files), wanted)
-        if found.sample_failure and self._follows_unsampled(storage, report, window):
-            self._notify(describe_unsampled(found.sample_failure))
-        elif why := found.sample_failure or found.reason:
+        if found.sample_failure:
+            self._notify(describe_unconfirmed(report.name, found.sample_failure))
+        elif found.reason:
             what = "some keys were" if found.share else "the backup was"
-            self._notify(routine(f"{what} not compared with TiKV: {why}"))
+            self._notify(routine(f"{what} not compared with TiKV: {found.reason}"))
         return replace(
             report, confirmation=found, seconds=round(time.time() - report.started_at, 3)
         )
-
-    def _follows_unsampled(self, storage: Storage, report: Report, window: KeyRange) -> bool:
-        """Return whether the last backup of the same job could not check its sample either."""
-        if self._is_cancelled():
-            return False
-        try:
-            backups = read_catalog(storage, trusts_cache=True).chains.oldest_first
-        except StorageError:
-            return True
-        own = report.cluster_id, report.store_id, join_rules(report.filter), window
-        same = (
-            facts
-            for facts in (each.facts for each in reversed(backups) if each.is_complete)
-            if (facts.cluster_id, facts.store_id or 0, facts.tables, facts.window or window) == own
-        )
-        return any(each.sample_failure for each in islice(same, 1))
 
     def _access(
         self,

@@ -56,6 +56,10 @@ _POLL_SECONDS = 0.2
 _FIRST_WORDS = re.compile(r"[\w ]*", re.ASCII)
 
 
+class OutOfTimeError(ClusterError):
+    """The caller's time for requests is over, which says nothing against the cluster."""
+
+
 class Sums(Struct, frozen=True, gc=False):
     """The XOR of the CRC-64s of some key-value pairs, their number and their size in bytes."""
 
@@ -139,6 +143,8 @@ class Checksums:
         started_at = time.monotonic()
         try:
             found = self._ask_first_region(client, keys, limit)
+        except OutOfTimeError:
+            raise
         except ClusterError as e:
             self._wasted_seconds += min(_RETRY_SECONDS, time.monotonic() - started_at)
             self._problem = str(e)

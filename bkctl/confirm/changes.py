@@ -6,7 +6,7 @@ each file's keys, and about the gaps between the files, where it must report not
 
 Equal totals show that no commit which TiKV still has is wrong or missing. Unequal totals are no
 finding: GC removes deletes from each replica at another time, a backup adds deletes of its own for
-those, and an import has older timestamps. Such keys need a checksum.
+those, and an import has older timestamps. Such keys need a checksum, as do those without totals.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from bkctl.clients.changed_ranges import ChangedRange, PacedFinder, RegionRange
-from bkctl.clients.checksum import Sums
+from bkctl.clients.checksum import OutOfTimeError, Sums
 from bkctl.confirm.cluster import ClusterSnapshot
 from bkctl.confirm.queues import StoreQueues
 from bkctl.confirm.rotation import distance, first_cursor
@@ -101,10 +101,11 @@ class ChangeQuery:
         self.refusal, self._problem = self._regions.problem, ""
 
     def ask_rest(self, keys: KeySet, files: Sequence[BackupFile]) -> str:
-        """Ask about the `keys` without an answer; return why some still have none, or "".
+        """Ask about the `keys` without an answer; return the failure that has left some, or "".
 
-        Those that fail are tried again, for as long as that helps. A gap in PD's list ends a
-        request, so the keys on each side are asked about separately, and its own come last.
+        The time limit is no failure. Keys that fail are tried again, for as long as that helps. A
+        gap in PD's list ends a request, so the keys on each side are asked about separately, and
+        its own come last.
         """
         tried = None
         while (left := keys - KeySet.of(self._totals.answered)) and left != tried:
@@ -127,6 +128,8 @@ class ChangeQuery:
                 # The time limit must not cut off the same keys each night.
                 turn = distance(cursor, KeySet((KeyRange(own[0].start, own[0].end),)))
                 queues.add(store, turn, own)
+        except OutOfTimeError:
+            return
         except (ClusterError, CorruptionError) as e:  # A Region's bound may not be a key.
             self._problem = str(e)
         if queues:
@@ -162,6 +165,8 @@ class ChangeQuery:
     ) -> None:
         try:
             found = answer.result()
+        except OutOfTimeError:
+            return
         except (ClusterError, CorruptionError) as e:
             self._problem = finder.problem = str(e)
             return
@@ -176,6 +181,8 @@ class ChangeQuery:
     def _may_ask(self) -> bool:
         try:
             self._check()
+        except OutOfTimeError:
+            return False
         except ClusterError as e:
             self._problem = str(e)
             return False

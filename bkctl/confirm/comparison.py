@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from itertools import islice
 
-from bkctl.clients.checksum import Sums
+from bkctl.clients.checksum import OutOfTimeError, Sums
 from bkctl.confirm.chain import DraftChain, Piece
 from bkctl.confirm.cluster import ClusterSnapshot
 from bkctl.confirm.early import EarlyAnswers
@@ -30,6 +30,7 @@ class Comparison:
     - `confirmed`: the pieces on which TiKV agrees.
     - `different`: the chain's sums for the pieces on which it does not; None for a corrupt file.
     - `reason`: why the first piece without a verdict has none.
+    - `failure`: the first such reason other than the time limit.
     - `corruption`: the messages about corrupt files.
 
     `check` raises ClusterError if the comparison must end, and `wait` waits for other threads.
@@ -49,7 +50,7 @@ class Comparison:
         self.confirmed: set[Piece] = set()
         self.confirmed_weight = 0
         self.different: dict[Piece, Sums | None] = {}
-        self.reason = ""
+        self.reason = self.failure = ""
         self.corruption: list[str] = []
 
     def has_verdict(self, piece: Piece) -> bool:
@@ -150,7 +151,11 @@ class Comparison:
     def excuse(self, piece: Piece) -> None:
         """Count a piece as not compared, because of an import."""
         self._withdraw(piece)
-        self.reason = self.reason or _IMPORTING
+        self.note_failure(_IMPORTING)
+
+    def note_failure(self, reason: str) -> None:
+        """Note why a piece has no verdict."""
+        self.reason, self.failure = self.reason or reason, self.failure or reason
 
     def describe(self, pieces: Iterable[Piece]) -> str:
         """Name the tables that have data in the pieces, those of users first, or else the keys."""
@@ -222,5 +227,7 @@ class Comparison:
     def _noting_failure(self) -> Iterator[None]:
         try:
             yield
-        except BkctlError as e:
+        except OutOfTimeError as e:
             self.reason = self.reason or str(e)
+        except BkctlError as e:
+            self.note_failure(str(e))

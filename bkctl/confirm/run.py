@@ -2,12 +2,14 @@
 
 1. total     an incremental backup's changes, and compare checksums where TiKV has other totals
 2. sample    compare short runs pair by pair, and validate a few new files
-3. compare   checksums while there is time: where GC may have hidden a delete, and in turn
+3. compare   checksums while there is time: where totals are missing or may lack a delete that GC
+             has removed, and in turn
 4. examine   after a difference that no import explains, all other keys too
 5. scan      the keys that differ again, in full and from new snapshots
 6. ask       TiKV again about those that still differ, because an import changes the past
 
-No error ends the backup. The keys that it affects are reported as not compared.
+No error ends the backup. The keys that it affects are reported as not compared, and the result
+has a failure. The time limit is none, once the sample has been compared.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.clients.checksum import Sums
+from bkctl.clients.checksum import OutOfTimeError, Sums
 from bkctl.clients.etcd.keys import is_importing
 from bkctl.clients.pd import PdClient
 from bkctl.confirm.chain import Draft, DraftChain, Piece
@@ -126,7 +128,7 @@ class _Run:
         self._seconds = max(_LEAST_SECONDS, request.scan_seconds)
         self._deadline = time.monotonic() + self._seconds
         self._lost_hold, self._weight, self._thread = "", 0, threading.get_ident()
-        self._no_totals = ""
+        self._totals_failure = ""
         self._step, self._shows_at = "comparing the backup with TiKV", 0.0
 
     @property
@@ -164,11 +166,12 @@ class _Run:
             (left_out if lagging and piece.keys & lagging else pieces).append(piece)
         if not pieces:
             return not_compared(request.base, _LAGGING)
-        sums.reason = _LAGGING if left_out else ""
+        if left_out:
+            sums.note_failure(_LAGGING)
         for piece in pieces:
             sums.accept_early(piece)
         keys = asked - KeySet.of(each.keys.span for each in left_out)
-        equal, unequal = self._compare_changes(keys, pieces) if request.base else (NO_KEYS, [])
+        equal, unanswered, unequal = self._compare_changes(keys, pieces)
         is_large = self._weight > _MAX_SMALL_CHAIN_BYTES
         is_brief = is_large and bool(request.base) and not keys - self._with_confirmed(equal)
         if not request.is_archive:
@@ -176,39 +179,50 @@ class _Run:
         # A delete that GC has removed is missing from TiKV's totals, even if the backup lacks it.
         rewritten = equal & request.rewritten() if equal and self._may_be_collected() else NO_KEYS
         equal -= rewritten
-        due, turns = self._compare_rewritten_and_share(rewritten, pieces)
+        due, turns = self._compare_unproven_and_share(rewritten, unanswered, pieces)
         result = Confirmation(turns=turns)
         if self._suspects:
             result = self._examine(pieces, result, is_complete=not left_out)
         if request.base is not None:
             result = replace(result, changes_share=self._changes_share(asked, equal))
         missed = sum(e.weight for e in {*due, *unequal, *left_out} if not sums.has_verdict(e))
-        if (missed or self._no_totals) and (unlisted := asked & cluster.unlisted(asked.span)):
+        failure = sums.failure if missed else ""
+        if unanswered - self._with_confirmed(equal):
+            failure = self._totals_failure or failure
+        if failure and (unlisted := asked & cluster.unlisted(asked.span)):
             self._tell_of_unlisted(unlisted - self._with_confirmed(equal))
         share = self._confirmed_share()
+        unsampled = sums.reason if request.is_archive and not share else sample.failure
         return replace(
             result,
             share=share,
             not_compared=math.ceil(1e4 * missed / self._weight) / 1e4,
-            reason=(sums.reason if missed else "") or self._no_totals,
+            reason=failure or (sums.reason if missed else ""),
             sampled_pairs=sample.pairs,
-            sample_failure=sums.reason if request.is_archive and not share else sample.failure,
+            sample_failure=unsampled or failure,
         )
 
-    def _compare_changes(self, keys: KeySet, pieces: list[Piece]) -> tuple[KeySet, list[Piece]]:
-        """Return the keys with the right totals, and the pieces that needed checksums instead."""
+    def _compare_changes(
+        self, keys: KeySet, pieces: list[Piece]
+    ) -> tuple[KeySet, KeySet, list[Piece]]:
+        """Return the keys with the right totals, those with none, and the pieces with others.
+
+        Those pieces get their checksums at once.
+        """
+        if not self._request.base:
+            return NO_KEYS, NO_KEYS, []
         chain, totals, report = self._chain, self._request.totals, self._draft.report
         self._step = "comparing the backup's changes with TiKV"
         continued = keys & chain.continued
         files = list(chain.new_files(continued)) if continued else []
         query = ChangeQuery(self._cluster, report.start_ts, totals, self._check)
         if query.refusal:
-            return NO_KEYS, []
-        self._no_totals = query.ask_rest(continued, files)
+            return NO_KEYS, keys, []
+        self._totals_failure = query.ask_rest(continued, files)
         equal, unequal = totals.compare(continued, files, self._count_changes)
         compared = self._compare_checksums(unequal | (keys - continued), pieces)
         self._deadline = max(self._deadline, time.monotonic() + _LEAST_SECONDS / 2)  # The sample's.
-        return equal, compared
+        return equal, continued - equal - unequal, compared
 
     def _count_changes(self, keys: KeySet) -> Sums | None:
         """Read the totals of the draft's changes of `keys`, or return None if that fails.
@@ -234,21 +248,25 @@ class _Run:
         self._sums.compare(due := next_pieces(own, first_cursor(self._draft.report.end_ts), 1))
         return due
 
-    def _compare_rewritten_and_share(
-        self, rewritten: KeySet, pieces: list[Piece]
+    def _compare_unproven_and_share(
+        self, rewritten: KeySet, unanswered: KeySet, pieces: list[Piece]
     ) -> tuple[list[Piece], tuple[int, int]]:
-        """Do as `_compare_share`, and compare the pieces that have `rewritten` keys too.
+        """Do as `_compare_share`, and compare the `rewritten` and the `unanswered` keys too.
 
         In a large cluster, those could take all the time each night, so they get half of it first.
+        Unanswered keys without a new file come last: the backup may lack their only change.
         """
+        files = self._chain.new_files(unanswered) if unanswered else ()
+        urgent = rewritten | (unanswered & KeySet.of(each.keys for each in files))
         deadline = self._deadline
         self._deadline = (time.monotonic() + deadline) / 2
-        first = self._compare_checksums(rewritten, pieces) if rewritten else []
+        first = self._compare_checksums(urgent, pieces) if urgent else []
         was_cut_short, self._deadline = time.monotonic() > self._deadline, deadline
         due, turns = self._compare_share(pieces)
         if was_cut_short:
             self._sums.compare(first)
-        return [*first, *due], turns
+        last = self._compare_checksums(unanswered, pieces) if unanswered else []
+        return [*first, *due, *last], turns
 
     def _may_be_collected(self) -> bool:
         """Return whether GC may have removed deletes that are newer than the base backup."""
@@ -311,11 +329,6 @@ class _Run:
                     self._cluster.pd.wait(min(rest, _POLL_SECONDS))
             sums.compare(tried := left)
         self._deadline = usual
-        if left and not self._request.cluster.is_cancelled():
-            self._request.notify(
-                f"the share of --confirm was not compared fully: {sums.reason}; compare the rest "
-                "with bkctl verify --against"
-            )
         return next((turn_of(e.keys) for e in reversed(pieces) if sums.has_verdict(e)), cursor)
 
     def _is_fault(self) -> bool:
@@ -474,7 +487,7 @@ class _Run:
         if self._request.cluster.is_cancelled():
             raise ClusterError("the command was interrupted")
         if time.monotonic() > self._deadline:
-            raise ClusterError("the comparison has reached its time limit")
+            raise OutOfTimeError("the comparison has reached its time limit")
         if self._lost_hold:  # Asking an absent PD again would take as long for each piece.
             raise ClusterError(self._lost_hold)
         try:

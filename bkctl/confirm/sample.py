@@ -43,6 +43,8 @@ _MAX_BRIEF_BYTES = 2 << 20
 # All changes can be in the piece whose turn comes last, so the other runs leave them this share.
 _FOR_CHANGES = 0.25
 _LATE_ATTEMPTS = 3
+# A failure can take many seconds, as in a Region that PD lacks, and one piece can have all places.
+_MOST_FAILED_RUNS = 2
 _FILES, _FILE_BYTES = 4, 128 << 20
 # Each thread can exceed the budget by one run.
 _THREADS, _BRIEF_THREADS = 8, 2
@@ -212,8 +214,10 @@ class Sample:
         self, places: Places, piece: Piece, starts: Iterable[tuple[bytes, bool]], turns: _Turns
     ) -> None:
         """Compare the runs of one piece in key order, and note the kind of each finished place."""
-        left = piece.keys
+        left, failures = piece.keys, 0
         for start, is_changed in starts:
+            if failures >= _MOST_FAILED_RUNS:
+                return
             is_new = left and start >= left.ranges[0].start_key
             if piece not in self.unequal and is_new:
                 if not all(map(lt, self._spent(), turns.budgets[is_changed])):
@@ -229,6 +233,7 @@ class Sample:
                     )
                     is_compared = True
                 if not (is_compared or piece in self.unequal):
+                    failures += 1
                     continue
             turns.done.append(is_changed)
 

@@ -13,7 +13,7 @@ from bkctl.confirm import run
 from bkctl.confirm.chain import Draft, Piece
 from bkctl.confirm.cluster import ClusterAccess
 from bkctl.errors import ClusterError, CorruptionError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.noop import NoopStorage
 
@@ -54,6 +54,7 @@ class World:
     - `is_hidden`: whether the wrong rows leave the checksums as they are.
     - `corrupt`: the pieces whose new files are invalid. `busy`: those that TiKV refuses.
     - `heals`: whether a second scan is right.
+    - `has_totals`: whether TiKV gives the totals of the changes, which are then all equal.
     """
 
     def __init__(self, monkeypatch, terabytes, stores=3, count=600):
@@ -62,6 +63,8 @@ class World:
         self.corrupt, self.busy = set(), set()
         self.is_hidden = self.is_importing = self.has_gc_passed = self.is_cancelled = False
         self.heals, self.nights, self.base, self.on_checksum = True, 0, None, lambda piece: None
+        self.has_totals = False
+        monkeypatch.setattr(run, "ChangeQuery", lambda *_: self._query())
         monkeypatch.setattr(run, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(run, "is_importing", lambda pd: self.is_importing)
         monkeypatch.setattr(run, "ClusterSnapshot", lambda pd, _, check: Tikv(self, pd, check))
@@ -74,6 +77,7 @@ class World:
         self.base = None if is_full else self.base
         threads = nullcontext(SimpleNamespace(submit=submit))
         pd = SimpleNamespace(threads=lambda *_: threads, ending_if=lambda _: nullcontext())
+        pd.gc_safe_point = lambda: 0
         unused = dict.fromkeys(("keyspaces", "window", "tables", "read_limit", "resolves_locks"))
         access = ClusterAccess(
             cluster_id=1,
@@ -93,6 +97,7 @@ class World:
             share=share,
             scan_seconds=scan_seconds,
             early={key(n): (keys_of(n), self.true_sums()) for n in early},
+            totals=SimpleNamespace(compare=lambda keys, *_: (keys, NO_KEYS)),
             is_archive=is_archive,
             was_importing=False,
             scan_again=lambda keys: self._scan_again(keys) or (draft, keys),
@@ -102,6 +107,10 @@ class World:
         found = run.confirm(draft, request)
         self.base = SimpleNamespace(confirmation=found)
         return found
+
+    def _query(self):
+        refusal = "" if self.has_totals else "this release must not be asked for totals"
+        return SimpleNamespace(refusal=refusal, ask_rest=lambda *_: "")
 
     def true_sums(self):
         return Sums(0, ROWS, self.weight)
@@ -134,9 +143,6 @@ class Tikv:
 
     def seconds_shunned(self):
         return 0
-
-    def changes_since(self, start_ts):
-        return SimpleNamespace(problem="this release must not be asked for totals")
 
     def unlisted(self, keys):
         return KeySet(())
@@ -211,8 +217,10 @@ class Chain:
             yield pairs, pairs[-1][0] + b"\0", 0
 
     def sums(self, keys):
-        self.world.now += self.world.weight / 40e6
-        return map(self._sums, self._numbers(keys))
+        for _ in range(batches := 50):
+            self.world.now += self.world.weight / 40e6 / batches
+            yield Sums()
+        yield from map(self._sums, self._numbers(keys))
 
     def validate(self, file, advance):
         if int(file.name) in self.corrupt:

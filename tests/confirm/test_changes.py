@@ -32,6 +32,7 @@ from bkctl.clients import changed_ranges
 from bkctl.confirm import cluster, run, sample
 cluster._CORE_SHARE = sample.PLACES = register.CLOCK_SKEW_MS = run_round.CLOCK_SKEW_MS = 0
 """
+NO_RETRY = "changed_ranges._PACED_RETRY_SECONDS = 0\n"
 ROW = row_key(102, number(1000))
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
 
@@ -111,9 +112,16 @@ def test_the_share_is_complete_only_if_the_keys_without_a_file_are_confirmed_too
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("is_collected", [False, True])
+@pytest.mark.parametrize("state", ["usual", "collected", "old", "busy"])
 @pytest.mark.parametrize("fault", ["put", "delete", "value"])
-def test_one_wrong_change_is_corrected_that_night(shop, tmp_path, fault, is_collected):
+def test_one_wrong_change_is_corrected_that_night(tmp_path, fault, state):
+    version = {"version": "7.5.1"} if state == "old" else {}
+    with Cluster(tmp_path, stores=1, bounds=BOUNDS, has_raft=True, **version) as cluster:
+        cluster.faults.next("backup", Fault.BUSY, times=9999 * (state == "busy"))
+        assert_corrected(Shop(cluster, tmp_path / "repo"), tmp_path, fault, state == "collected")
+
+
+def assert_corrected(shop, tmp_path, fault, is_collected):
     shop.put(ROW, b"old")
     night(shop)
     shop.change()
@@ -121,7 +129,12 @@ def test_one_wrong_change_is_corrected_that_night(shop, tmp_path, fault, is_coll
     if is_collected:
         shop.collect_garbage()
     bug = plant_in_one_change(ROW, tmp_path / "bug", alters=fault == "value")
-    words = sys.executable, "-c", f"{WITHOUT_SAMPLE}main()", *map(str, shop.backup_words())
+    words = (
+        sys.executable,
+        "-c",
+        f"{WITHOUT_SAMPLE}{NO_RETRY}main()",
+        *map(str, shop.backup_words()),
+    )
     done = subprocess.run(words, env=os.environ | bug, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)["confirmation"]
@@ -241,7 +254,7 @@ changes.ChangeQuery._note, early.EarlyTotals.stop = note, stop
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("version", ["7.5.1", "7.5.2"])
-def test_without_totals_the_whole_sample_remains(tmp_path, requests, version):
+def test_without_totals_checksums_confirm_a_healthy_night(tmp_path, requests, version):
     patch = (
         f"{WITHOUT_SAMPLE}sample.PLACES, sample.FEW_PLACES, run._MAX_SMALL_CHAIN_BYTES = 400, 0, 0"
     )
@@ -250,11 +263,22 @@ def test_without_totals_the_whole_sample_remains(tmp_path, requests, version):
         night(shop)
         shop.change()
         cluster.faults.next("backup", Fault.BUSY, times=9999)
-        report, said = night(shop, patch=f"{patch}\nchanged_ranges._PACED_RETRY_SECONDS = 0")
-        found, can_crash = report["confirmation"], version == "7.5.1"
-        assert (found["changes_share"], found["sampled_pairs"] > 400) == (0, True)
-        assert (not requests, "busy" not in found["reason"]) == (can_crash, can_crash)
-        assert (has_checksum(shop, ROW), "warning" in said) == (False, False)
+        report, said = night(shop, patch=f"{patch}\n{NO_RETRY}")
+        assert_confirmed(report, said)
+        assert report["confirmation"]["sampled_pairs"] > 400
+        assert (not requests, has_checksum(shop, ROW)) == (version == "7.5.1", True)
+
+
+@pytest.mark.thorough
+def test_failed_totals_warn_if_no_time_is_left_for_checksums(shop):
+    patch = f"""{WITHOUT_SAMPLE}{NO_RETRY}
+run._Run._compare_sample = lambda self, *_, **__: setattr(self, "_deadline", 0)
+"""
+    night(shop)
+    shop.change()
+    shop.cluster.faults.next("backup", Fault.BUSY, times=9999)
+    report, said = night(shop, "--warnings-only", patch=patch)
+    assert (report["confirmation"]["changes_share"], "busy" in said) == (0, True)
 
 
 @pytest.mark.thorough

@@ -18,6 +18,10 @@ from tests.confirm.model import ROWS, World
 EACH_PIECE = {(n, row) for n in range(30) for row in range(ROWS)}
 
 
+def refuse(piece):
+    raise ClusterError("the store is busy")
+
+
 @pytest.fixture
 def small(monkeypatch):
     """A cluster that can be examined completely."""
@@ -37,19 +41,47 @@ def test_a_full_backup_asks_only_about_what_it_has_not_asked_early(small):
 
 def test_a_night_compares_a_sixth_of_the_unchanged_pieces(small):
     small.back_up()
-    small.changed, seen = set(range(6)), []
+    small.changed, small.has_totals, seen = set(range(6)), True, []
     for _ in range(6):
         assert small.back_up().not_compared == 0
         seen += small.asked
     assert sorted(seen) == list(range(6, 30))
 
 
+@pytest.mark.parametrize("fault", ["wrong", "missing"])
+@pytest.mark.parametrize("piece", [2, 20], ids=["among changes", "the only change"])
+def test_without_totals_checksums_find_one_row(small, monkeypatch, fault, piece):
+    monkeypatch.setattr("bkctl.confirm.sample.PLACES", 0)
+    small.back_up()
+    small.changed = set(range(6))
+    found = small.back_up()
+    assert (found.changes_share, found.reason, small.said) == (1, "", [])
+    setattr(small, fault, {(piece, 77)})
+    assert (small.back_up().repaired, small.rescanned) == (1, {piece})
+
+
+def test_without_totals_the_changed_pieces_come_first(large):
+    large.back_up()
+    large.changed = {7, 300}
+    found = large.back_up()
+    assert (set(large.asked[:2]), found.changes_share > 0.99) == (large.changed, True)
+    assert (found.sample_failure, "time limit" in found.reason) == ("", True)
+
+
+def test_the_time_limit_does_not_hide_a_failure(large):
+    large.back_up()
+    large.changed = set(range(100))
+    large.on_checksum = lambda piece: refuse(piece) if large.now > 200 else None
+    assert large.back_up().sample_failure == "the store is busy"
+
+
 def test_a_piece_that_failed_waits_for_its_next_turn(small):
+    small.has_totals = True
     small.back_up()
     first, _, *others = small.asked
     small.busy = {first}
     found = small.back_up()
-    assert (found.reason, found.sample_failure) == ("the store is busy", "")
+    assert (found.reason, found.sample_failure) == ("the store is busy",) * 2
     assert found.not_compared == pytest.approx(1 / 30, abs=1e-4)
     small.busy = set()
     small.back_up()
@@ -79,7 +111,7 @@ def test_an_archive_has_no_sample_and_fails_only_without_checksums(small):
 @pytest.mark.parametrize("is_full", [True, False])
 def test_a_requested_share_has_no_time_limit(large, is_full):
     large.back_up()
-    large.changed = set(range(100))
+    large.changed, large.has_totals = set(range(100)), True
     found = large.back_up(is_full=is_full, share=0.5)
     assert (len(large.asked), large.said) == (300, [])
     assert (found.seconds > 1000, round(found.share, 2)) == (True, 0.5)
@@ -88,15 +120,12 @@ def test_a_requested_share_has_no_time_limit(large, is_full):
     assert len(first & set(large.asked)) < (60 if is_full else 1)
 
 
-def test_a_requested_share_is_tried_again_and_else_causes_a_warning(small):
+def test_a_requested_share_is_tried_again_and_else_is_a_failure(small):
     small.busy = {3, 4}
     small.on_checksum = lambda piece: small.busy.discard(3) if len(small.asked) == 28 else None
-    small.back_up(share=1)
+    found = small.back_up(share=1)
     assert set(range(30)) - set(small.asked) == {4}
-    assert small.said == [
-        "the share of --confirm was not compared fully: the store is busy; compare the rest with "
-        "bkctl verify --against"
-    ]
+    assert found.sample_failure == "the store is busy"
 
 
 @pytest.mark.parametrize("fault", ["wrong", "missing", "hidden", "corrupt"])
@@ -175,9 +204,6 @@ def test_a_fault_stays_if_it_cannot_be_compared_again(small):
 
 
 def test_a_repair_is_reported_even_if_tikv_refuses_all_checksums(small):
-    def refuse(piece):
-        raise ClusterError("the store is busy")
-
     small.back_up()
     small.wrong, small.on_checksum = EACH_PIECE, refuse
     found = small.back_up()
@@ -201,7 +227,7 @@ def test_only_the_pieces_of_lagging_stores_are_left_out(small, monkeypatch):
     monkeypatch.setattr(run, "_lagging_keys", lambda report: model.keys_of(4))
     found = small.back_up()
     assert set(range(30)) - {*small.asked, *small.scanned} == {4}
-    assert "may lack writes" in found.reason
+    assert "may lack writes" in found.sample_failure
 
 
 def test_the_sample_finds_files_that_have_a_wrong_last_row(large):

@@ -4,6 +4,7 @@ from itertools import count
 
 import pytest
 
+from bkctl.codec.proto import pdpb_pb2
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from tests.confirm.shop import BOUNDS, Shop
 from tests.support.confirm.nights import night
@@ -64,6 +65,18 @@ def only_in_tikv(monkeypatch):
     monkeypatch.setattr(serving, "rows", rows)
 
 
+def hide_region(monkeypatch, start):
+    """Have PD know no Region that begins at the encoded key `start`."""
+    scan, answer = Regions.scan, pdpb_pb2.GetRegionResponse
+
+    def get_region(header, region, leader):
+        known = {} if region.start_key == start else {"region": region, "leader": leader}
+        return answer(header=header, **known)
+
+    monkeypatch.setattr(Regions, "scan", lambda *call: [e for e in scan(*call) if e.start != start])
+    monkeypatch.setattr(pdpb_pb2, "GetRegionResponse", get_region)
+
+
 def test_the_user_sees_the_share_and_tikv_sees_a_background_request(shop, tmp_path):
     found, said = night(shop, "--metrics-file", tmp_path / "m.prom")
     assert (found["share"], found["not_compared"], "warning" in said) == (1, 0, False)
@@ -83,14 +96,11 @@ def test_the_user_sees_the_share_and_tikv_sees_a_background_request(shop, tmp_pa
 def test_a_gap_in_the_list_of_regions_leaves_the_other_verdicts(shop, monkeypatch, gap):
     night(shop)
     shop.change()
-    usual, start = Regions.scan, encode_key(gap)
-    monkeypatch.setattr(
-        Regions, "scan", lambda *call: [e for e in usual(*call) if e.start != start]
-    )
+    hide_region(monkeypatch, encode_key(gap))
     found, said = night(shop, patch=IMPATIENT)
     assert found["changes_share"] >= 0.5
     assert found["sampled_pairs"] > 0
-    assert ("PD lists no Region" in said) == (found["changes_share"] < 1)
+    assert (found["changes_share"] < 1, "PD lists no Region" in said) == (True, True)
 
 
 @pytest.mark.parametrize(
@@ -152,19 +162,30 @@ def test_moving_regions_and_locks_do_not_prevent_the_comparison(tmp_path):
         assert night(shop, patch="checksum._RETRY_SECONDS = 30")[0]["share"] == 1
 
 
-@pytest.mark.parametrize(("fault", "how"), [(Fault.BUSY, ()), (Fault.CUT, ("--full-every", "1s"))])
-def test_two_backups_without_a_sample_cause_a_warning(shop, fault, how):
-    def warnings():
-        shop.cluster.advance(1)
-        said, status = night(shop, *how, patch=LATER * bool(how))[1], shop.run("status")
-        assert (status.code, shop.is_saved()) == (0, True)
-        return "warning: the last two backups" in said, "their samples" in status.stdout
+def warnings(shop, *options, patch=""):
+    """Take a backup; return whether it warns of its confirmation, and whether status does."""
+    said = night(shop, "--warnings-only", *options, patch=patch)[1]
+    status = beside("status", "--storage", shop.repository, "--warnings-only")
+    assert status.returncode == 0
+    return tuple("not fully compared" in each for each in (said, status.stdout + status.stderr))
 
+
+@pytest.mark.parametrize(("fault", "how"), [(Fault.BUSY, ()), (Fault.CUT, KEY)])
+def test_a_backup_without_an_answer_warns_at_once(shop, fault, how):
     shop.cluster.faults.next("Coprocessor", fault, times=999)
-    assert [warnings(), warnings()] == [(False, False), (True, True)]
-    assert len(list(shop.repository.glob("*-full"))) == 1 + bool(how)
+    assert (warnings(shop, *how), shop.is_saved(*how)) == ((True, True), True)
     shop.cluster.faults.stop()
-    assert warnings() == (False, False)
+    assert warnings(shop, *how, patch=AS_IF_LARGE) == (False, False)
+
+
+def test_a_gap_over_the_schemas_warns_until_the_chain_is_confirmed(shop, monkeypatch):
+    night(shop)
+    shop.change()
+    with monkeypatch.context() as patch:
+        hide_region(patch, b"")
+        assert warnings(shop, patch=IMPATIENT) == (True, True)
+    assert warnings(shop, patch=AS_IF_LARGE) == (False, True)
+    assert warnings(shop, "--confirm", "all") == (False, False)
 
 
 def test_finished_files_are_asked_about_during_the_scan_and_not_again(shop):
@@ -260,7 +281,7 @@ def test_a_changing_answer_is_an_import(shop, monkeypatch):
     rows = count(1)
     on_read(monkeypatch, 102, lambda pairs: pairs.extend([(ROW, b"")] * next(rows)))
     found, said = night(shop)
-    assert ("import" in found["reason"], "warning" in said) == (True, False)
+    assert ("import" in found["reason"], "not fully compared" in said) == (True, True)
 
 
 def test_without_a_second_scan_a_registered_import_explains_missing_keys(shop, monkeypatch):

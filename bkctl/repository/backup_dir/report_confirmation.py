@@ -25,7 +25,8 @@ class Confirmation(Struct, frozen=True):
     - `ends_chain`: whether the fault that was corrected may remain in keys that were not compared.
     - `doubts_bases`: whether no import explains a difference, which the base backups may have too.
     - `sampled_pairs`: the number of pairs that were compared one by one.
-    - `sample_failure`: why the sample could not be checked, or "".
+    - `sample_failure`: why the sample or another part has failed, or "". It is no failure that the
+      checksums reach their time limit. Up to 0.24.0, it concerned only the sample.
     - `turns`: where the next backup continues among the unchanged and the changed pieces
       (`bkctl.confirm.rotation`).
     - `bytes_read`: the bytes that the comparison has read from the repository.
@@ -51,9 +52,9 @@ class Confirmation(Struct, frozen=True):
         return asdict(self) | {"postponed": [], "turns": list(self.turns)}
 
 
-def describe_unsampled(reason: str) -> str:
-    """Return the warning for two backups in a row that could not check their samples."""
+def describe_unconfirmed(backup: str, reason: str) -> str:
+    """Return the warning for a backup whose confirmation has failed."""
     return (
-        f"the last two backups could not compare their samples with TiKV: {reason}. Remove that "
-        "cause, or specify --confirm none"
+        f"backup {backup} was not fully compared with TiKV: {reason}. Once that cause is gone, a "
+        "backup with --confirm all checks the whole chain"
     )

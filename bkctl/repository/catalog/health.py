@@ -13,7 +13,7 @@ from msgspec import Struct
 from bkctl.codec.tso import format_ts, physical_ms
 from bkctl.errors import BkctlError
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
-from bkctl.repository.backup_dir.report_confirmation import describe_unsampled
+from bkctl.repository.backup_dir.report_confirmation import describe_unconfirmed
 from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
@@ -230,7 +230,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
             staleness,
             unadopted,
             forgery or plaintext,
-            _unsampled(backups),
+            _unconfirmed(chain),
             newest.facts.unknown.describe() if newest.facts.unknown else "",
         )
         has_none = best is None and not newest.is_unadopted
@@ -321,10 +321,19 @@ def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now
     )
 
 
-def _unsampled(backups: Sequence[BackupSummary]) -> str:
-    """Return a warning if the last two backups could not check their samples, or else ""."""
-    reasons = [each.facts.sample_failure for each in backups[-2:]]
-    return describe_unsampled(reasons[1]) if len(reasons) > 1 and all(reasons) else ""
+def _unconfirmed(chain: Sequence[BackupSummary]) -> str:
+    """Return a warning about the last failed confirmation that still matters, or else "".
+
+    Later backups repeat the sample and the rotation, but not the check of a backup's own changes.
+    """
+    for backup in reversed(chain):
+        facts = backup.facts
+        has_unconfirmed_changes = facts.confirmed_changes not in (None, 1)
+        if facts.sample_failure and (backup is chain[-1] or has_unconfirmed_changes):
+            return describe_unconfirmed(backup.name, facts.sample_failure)
+        if facts.confirmed == 1:
+            break
+    return ""
 
 
 def _problems(
