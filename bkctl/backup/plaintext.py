@@ -1,17 +1,21 @@
-"""Refuse a backup that would store encrypted data in plaintext without being asked."""
+"""Refuse a backup whose key is missing or has been replaced, unless the user has asked for that."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from bkctl.errors import StorageError, UsageError
+from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary, Claim
+from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Overrule
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl.backup.request import BackupRequest
+    from bkctl.codec.cipher import Cipher
     from bkctl.storage.base import Storage
 
 _OR_PLAINTEXT = (
@@ -30,13 +34,38 @@ def check_encrypted_store(request: BackupRequest, path: Path) -> None:
 
 
 def check_earlier_backups(request: BackupRequest, catalog: Catalog, cluster_id: int) -> None:
-    """Raise UsageError if `request` lacks a key, but the cluster's newest backup is encrypted."""
+    """Raise UsageError if the cluster's newest backup is encrypted, and `request` lacks its key."""
+    if request.cipher is not None:
+        _check_keys(request.cipher, request.verdict or Verdict(), catalog, cluster_id)
     if request.is_plaintext_by_default and (name := newest_if_encrypted(catalog, cluster_id)):
         raise UsageError(
             f"{catalog.url}: this cluster's newest backup, {name}, is encrypted, but this one has "
             "no encryption key. To encrypt it, specify the same --crypter.method and "
             f"--crypter.key-file. {_OR_PLAINTEXT}"
         )
+
+
+def _check_keys(cipher: Cipher, verdict: Verdict, catalog: Catalog, cluster_id: int) -> None:
+    """Refuse a backup if none of its keys opens the cluster's newest encrypted backup.
+
+    Otherwise a replaced key file would go unnoticed, until `prune` has removed all that the saved
+    key opens. A plaintext backup in between proves nothing about the key.
+    """
+    encrypted = filter(_is_encrypted, _published(catalog, cluster_id))
+    newest = max(encrypted, key=_age_order, default=None)
+    if newest is None or newest.key_check in cipher.check_values:
+        return
+    needed = f"the key with the fingerprint {newest.key_check}" if newest.key_check else ""
+    verdict.refuse(
+        Overrule.LOST_KEY,
+        UsageError(
+            f"{catalog.url}: this cluster's newest encrypted backup, {newest.name}, needs "
+            f"{needed or 'another key'}, but {cipher.describe()}"
+        ),
+        "If the key file was replaced by mistake, put the right one back. To rotate the key, "
+        "specify --crypter.key-file twice: first the new key, and then that one. Overrule this "
+        "only if that key is lost",
+    )
 
 
 def catalog_if_readable(storage: Storage, *, fills_cache: bool = True) -> Catalog | None:
@@ -55,15 +84,18 @@ def newest_if_encrypted(catalog: Catalog, cluster_id: int) -> str:
 
     Backups of any store, key range and table filter count, also corrupt ones.
     """
-    published = [
+    newest = max(_published(catalog, cluster_id), key=_age_order, default=None)
+    return newest.name if newest and _is_encrypted(newest) else ""
+
+
+def _published(catalog: Catalog, cluster_id: int) -> list[BackupSummary]:
+    return [
         each
         for each in catalog.backups
         if each.state not in (BackupState.UNFINISHED, BackupState.LOG)
         and not each.is_clone
         and (each.facts.cluster_id or _claim(each).cluster_id) == cluster_id
     ]
-    newest = max(published, key=_age_order, default=None)
-    return newest.name if newest and _is_encrypted(newest) else ""
 
 
 def _age_order(backup: BackupSummary) -> tuple[int, float, bool]:
@@ -71,7 +103,7 @@ def _age_order(backup: BackupSummary) -> tuple[int, float, bool]:
 
 
 def _is_encrypted(backup: BackupSummary) -> bool:
-    return bool(backup.facts.key_check or _claim(backup).key_check)
+    return bool(backup.key_check) or backup.facts.trust is Trust.PUBLIC
 
 
 def _claim(backup: BackupSummary) -> Claim:

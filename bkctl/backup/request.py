@@ -14,6 +14,7 @@ from bkctl.source.model.request import SourceRequest, WindowReader
 from bkctl.sst.write.writer import SstFormat
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.verdict.decision import Verdict
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -31,6 +32,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
 
     - `name`: None to name the backup after its end timestamp and kind.
     - `cipher`: encrypts the files.
+    - `verdict`: the run's verdict, which can overrule the refusal of a new key.
     - `asks_for_plaintext`: the user has turned encryption off, and has not merely omitted the key.
     - `schemas`: whether to write table schemas for br. None writes them if there are any, and
       True requires them.
@@ -65,6 +67,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     sst: SstFormat = field(default_factory=SstFormat)
     cipher: Cipher | None = None
     asks_for_plaintext: bool = False
+    verdict: Verdict | None = None
     schemas: bool | None = None
     rate_limit: int | None = None
     wait_lock: float = 0.0

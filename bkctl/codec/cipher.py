@@ -16,7 +16,8 @@ import hashlib
 import hmac
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -52,11 +53,13 @@ _NONCE_SIZE = 12
 class Cipher:
     """An encryption method, such as `aes256-ctr`, together with its key.
 
-    The repr omits the key.
+    `others` are further keys, which only read: `unseal` tries them too, and `of` selects one. All
+    other methods use `key`. The repr omits the keys.
     """
 
     method: str
     key: bytes = field(repr=False)
+    others: tuple[Cipher, ...] = ()
 
     def __post_init__(self) -> None:
         size = ALL_KEY_SIZES[self.method]
@@ -66,6 +69,26 @@ class Cipher:
                 f"but the key has {len(self.key)} bytes; specify a key of that length, or the "
                 "method that matches the key"
             )
+
+    @property
+    def keys(self) -> tuple[Cipher, ...]:
+        """All keys, each as a cipher of its own, starting with the one that writes."""
+        return (Cipher(self.method, self.key), *self.others) if self.others else (self,)
+
+    @property
+    def check_values(self) -> tuple[str, ...]:
+        """The fingerprints of `keys`."""
+        return tuple(each.check_value for each in self.keys)
+
+    def of(self, check_value: str) -> Cipher:
+        """Return the other key that has this fingerprint, or else this cipher."""
+        return next((each for each in self.others if each.check_value == check_value), self)
+
+    def describe(self) -> str:
+        """Return the clause that tells the user the fingerprints of the specified keys."""
+        if not self.others:
+            return f"the specified key has the fingerprint {self.check_value}"
+        return f"the specified keys have, in order, the fingerprints {', '.join(self.check_values)}"
 
     def at(self, iv: bytes, offset: int) -> CipherContext:
         """Return an encryption context that encrypts or decrypts a file starting at byte `offset`.
@@ -135,13 +158,13 @@ class Cipher:
         return nonce + AESGCM(self._derived(_SEALED)).encrypt(nonce, data, context)
 
     def unseal(self, sealed: bytes, context: bytes) -> bytes | None:
-        """Return the data that this key has sealed for `context`, or None for any other bytes."""
+        """Return the data that one of the keys has sealed for `context`, or else None."""
         if len(nonce := sealed[:_NONCE_SIZE]) < _NONCE_SIZE:
             return None
-        try:
-            return AESGCM(self._derived(_SEALED)).decrypt(nonce, sealed[_NONCE_SIZE:], context)
-        except InvalidTag:
-            return None
+        for each in self.keys:
+            with suppress(InvalidTag):
+                return AESGCM(each._derived(_SEALED)).decrypt(nonce, sealed[_NONCE_SIZE:], context)
+        return None
 
     def has_sealed(self, sealed: bytes, start: bytes) -> bool:
         """Return whether this key has sealed data with this `start`; it authenticates nothing."""
@@ -204,6 +227,28 @@ def make_cipher(
             f"{method} requires exactly one key; specify either --crypter.key or --crypter.key-file"
         )
     return Cipher(method, read_key("--crypter.key", key, key_file, warn))
+
+
+def with_other_keys(
+    cipher: Cipher, key_files: Iterable[Path], warn: Callable[[str], None]
+) -> Cipher:
+    """Return a cipher that also reads with the keys in `key_files`.
+
+    The length of such a key determines its method, so a rotation can change the method too. Raise
+    UsageError if a key is invalid.
+    """
+    methods = {size: method for method, size in KEY_SIZES.items()}
+    others: dict[bytes, Cipher] = {}
+    for path in key_files:
+        key = read_key("--crypter.key", None, path, warn)
+        if len(key) not in methods:
+            raise UsageError(
+                f"--crypter.key-file {path}: the key has {len(key)} bytes; specify a key of 16, 24 "
+                "or 32 bytes"
+            )
+        if key != cipher.key:
+            others[key] = Cipher(methods[len(key)], key)
+    return Cipher(cipher.method, cipher.key, tuple(others.values()))
 
 
 def read_key(

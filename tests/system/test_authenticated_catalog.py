@@ -159,7 +159,7 @@ def test_the_schedule_needs_no_key(site, tmp_path):
 
 def test_a_new_key_adopts_no_planted_backup(site):
     site.plant("planted", 1)
-    site.backup("rotated", 2, *OTHER_KEY)
+    site.backup_with_lost_key("rotated", 2, *OTHER_KEY)
     assert site.run("scan", "planted", *OTHER_KEY).code == 5
 
 
@@ -175,7 +175,8 @@ def test_a_record_of_a_comparison_counts_only_if_the_key_has_sealed_it(tmp_path)
 
 
 def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):
-    assert site.backup("rotated", 2, "--incremental", *OTHER_KEY).document["start_ts"] == 0
+    rotated = site.backup_with_lost_key("rotated", 2, "--incremental", *OTHER_KEY)
+    assert rotated.document["start_ts"] == 0
     assert site.run("show", "tue", *OTHER_KEY).code == 0
     done = site.run("verify", "--all", "--level", "deep", *OTHER_KEY)
     assert (done.code, "tue is encrypted with another key" in done.stdout + done.stderr) == (
@@ -225,7 +226,7 @@ def test_show_refers_to_the_manual_only_if_br_cannot_read_the_metadata(upgraded,
 
 
 def test_a_backup_of_another_key_displaces_none_that_the_key_of_prune_opens(site):
-    site.backup("foreign", 2, *OTHER_KEY)
+    site.backup_with_lost_key("foreign", 2, *OTHER_KEY)
     assert {"mon", "tue"} & site.pruned("--keep-last", 1, *KEY) == {"mon"}
     prune = "prune", "--keep-last", 1, "--dry-run", "--warnings-only"
     assert "another encryption key" in site.run(*prune, *KEY).stderr
@@ -240,7 +241,8 @@ def test_a_filtered_job_warns_once_of_a_new_key_and_its_earlier_series_is_archiv
 
     site.backup("a1", 9, *FILTER, *KEY)
     site.backup("b1", 9, *second, *KEY)
-    assert "the encryption key is not that of" in site.backup("a2", 3, *FILTER, *OTHER_KEY).stderr
+    rotated = site.backup_with_lost_key("a2", 3, *FILTER, *OTHER_KEY)
+    assert "the encryption key is not that of" in rotated.stderr
     assert status_codes() == {9}  # The second job may have stopped.
     assert site.backup("b2", 3, *second, *OTHER_KEY).stderr == ""
     assert status_codes() == {0}
@@ -249,8 +251,8 @@ def test_a_filtered_job_warns_once_of_a_new_key_and_its_earlier_series_is_archiv
 def test_a_stopped_job_is_not_taken_for_a_rotation_of_its_key(tmp_path):
     site = EncryptedSite(tmp_path)
     site.backup("b1", 10, "--filter", "test.b", *OTHER_KEY)
-    site.backup("a1", 9, *FILTER, *KEY)
-    site.backup("b2", 3, "--filter", "test.b", *OTHER_KEY)
+    site.backup_with_lost_key("a1", 9, *FILTER, *KEY)
+    site.backup_with_lost_key("b2", 3, "--filter", "test.b", *OTHER_KEY)
     assert site.run("delete", "b1").code == 0
     assert site.run("status", "--max-age", "5d").code == 9
 

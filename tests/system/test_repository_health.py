@@ -205,7 +205,9 @@ def test_a_backup_that_is_pruned_during_verify_is_not_corrupt(site, monkeypatch,
 
 def test_a_changed_or_omitted_key_is_reported(site):
     site.backup("one", 3, "--incremental", *KEY, "11" * 16)
-    rotated = site.backup("two", 2.5, f"--start-ts={site.ts(3)}", *KEY, "22" * 16)
+    two = "--db", site.db, "--name", "two", f"--start-ts={site.ts(3)}", f"--end-ts={site.ts(2.5)}"
+    assert site.run("backup", *two, *KEY, "22" * 16).code == 2
+    rotated = site.run("backup", *two, "--json", "--overrule", "lost-key", *KEY, "22" * 16)
     assert (rotated.document["start_ts"], "key is not that of one" in rotated.stderr) == (0, True)
     assert site.run("verify", "--all", *KEY, "22" * 16).code == 0
     refused = site.run("backup", "--db", site.db, "--incremental")

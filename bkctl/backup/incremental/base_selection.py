@@ -42,6 +42,7 @@ class BackupIdentity(Struct, frozen=True):
     `key_check` identifies the encryption key. `tables` is the table filter, or empty without one.
     These two and `api_version` must be the same throughout a backup chain. `is_plaintext_intended`
     means that the user has turned encryption off, and has not merely omitted the key.
+    `known_keys` identify all keys that the user has specified.
     """
 
     store_id: int
@@ -53,6 +54,7 @@ class BackupIdentity(Struct, frozen=True):
     key_check: str = ""
     tables: str = ""
     is_plaintext_intended: bool = False
+    known_keys: tuple[str, ...] = ()
 
     @property
     def has_plain_keys(self) -> bool:
@@ -115,7 +117,7 @@ def key_warnings_of_full(
 
 
 def _key_warnings(catalog: Catalog, subject: BackupIdentity) -> tuple[str, ...]:
-    """Return a warning if the key has changed since the newest backup, or is no longer set.
+    """Return a warning if the key of this data's newest backup is unknown, or none is set.
 
     The second warning is repeated as long as an encrypted backup of this data exists.
     """
@@ -144,7 +146,7 @@ def _key_warnings(catalog: Catalog, subject: BackupIdentity) -> tuple[str, ...]:
             f"this backup is not encrypted, unlike {encrypted[-1].name}. Specify --crypter.method "
             "and --crypter.key-file, or confirm it with --crypter.method plaintext",
         )
-    if encrypted[-1].facts.key_check == subject.key_check:
+    if encrypted[-1].facts.key_check in (subject.key_check, *subject.known_keys):
         return ()
     return (
         f"the encryption key is not that of {encrypted[-1].name}, so this backup does not build on "

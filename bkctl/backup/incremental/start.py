@@ -45,6 +45,7 @@ def build_backup_identity(
         key_check,
         tables,
         request.asks_for_plaintext,
+        request.cipher.check_values if request.cipher else (),
     )
 
 
@@ -62,7 +63,7 @@ def find_start(
     store and keys being backed up. `notify` receives a warning if the repository is damaged, or if
     `--start-ts` matches no existing backup. `catalog` is that of `storage`, if it has been read.
 
-    Raise UsageError if the request lacks a key, but the cluster's newest backup is encrypted.
+    Raise UsageError if the cluster's newest backup is encrypted, and the request lacks its key.
     """
     if catalog := catalog or catalog_if_readable(storage):
         check_earlier_backups(request, catalog, subject.cluster_id)

@@ -28,6 +28,7 @@ from bkctl.commands.options.hooks import Hooks
 from bkctl.commands.options.key_range import KeysOfKeyspace
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable, SstFiles
+from bkctl.commands.options.overrule import OverruleLostKey
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.region_map import RegionMapFrom, StoreId
 from bkctl.commands.options.repository import Repository, WaitLock
@@ -43,6 +44,7 @@ from bkctl.commands.options.table_filter import Filter, table_filter
 from bkctl.commands.options.time_range import Window, check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.parsing.sizes_durations import duration, share
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
@@ -263,6 +265,7 @@ class BackupOptions(OptionGroup, frozen=True):
     executors: Executors = Executors()
     wait_lock: WaitLock = None
     encryption: Encryption = Encryption()
+    overrule: OverruleLostKey = None
     hooks: Hooks = Hooks()
     group_readable: GroupReadable = False
     progress: Progress = ProgressMode.AUTO
@@ -313,6 +316,7 @@ class BackupOptions(OptionGroup, frozen=True):
             confirm_share=self._confirm_share(),
             cipher=cipher,
             asks_for_plaintext=self.encryption.crypter_method == "plaintext",
+            verdict=current_verdict(),
             read_all=self.following.read_all,
             schemas=self.schemas,
             tables=table_filter(self.tables),

@@ -29,6 +29,7 @@ from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.signals import Stop, stop_on_signal
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
@@ -64,8 +65,7 @@ def run_backup(
     log_resumable(report)
     _end_if_unfinished(report, stop)
     _end_if_different(report)
-    if code := exit_code_of_published(report, ends_by_clock=options.window.ends_by_clock):
-        raise typer.Exit(code)
+    _end_with(exit_code_of_published(report, ends_by_clock=options.window.ends_by_clock))
 
 
 def run_part(
@@ -170,8 +170,7 @@ def _run_round(
         elif own is report:
             log.info("notice", f"another store has sealed backup {report.name}")
     _end_if_different(report)
-    if code := exit_code_of_seal(report, ends_by_clock=True):
-        raise typer.Exit(code)
+    _end_with(exit_code_of_seal(report, ends_by_clock=True))
 
 
 @contextlib.contextmanager
@@ -215,6 +214,12 @@ def _running(
             if options.output.json:
                 print_json(watch.report.to_json_dict())
             raise error from None
+
+
+def _end_with(code: int) -> None:
+    """Raise the run's final exit code, unless it is 0, so that the hooks and metrics get it too."""
+    if code := current_verdict().exit_code(code):
+        raise typer.Exit(code)
 
 
 def _end_if_unfinished(report: Report, stop: Stop) -> None:

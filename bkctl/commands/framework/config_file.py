@@ -341,11 +341,15 @@ def _defaults(ctx: typer.Context, path: Path, document: dict[str, Any]) -> dict[
     ctx.meta.setdefault(_IN_SECTION, set()).update((ctx.info_name, name) for name in for_one)
     found = for_all | for_one
     for name in _LOCAL_PATHS & found.keys():
-        if found[name].startswith(("~", "$")) and not os.path.exists(found[name]):
-            found[name] = expand_path(found[name])
+        value = found[name]
+        found[name] = list(map(_expanded, value)) if isinstance(value, list) else _expanded(value)
     if _HOOK_VARIABLE in os.environ:  # bkctl was started by a hook: avoid endless recursion
         found = {name: value for name, value in found.items() if name not in _HOOKS}
     return found
+
+
+def _expanded(path: str) -> str:
+    return expand_path(path) if path.startswith(("~", "$")) and not os.path.exists(path) else path
 
 
 def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]) -> dict[str, Any]:

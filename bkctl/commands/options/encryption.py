@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -46,11 +47,14 @@ class Encryption(OptionGroup, frozen=True):
         SECRET,
     ] = None
     crypter_key_file: Annotated[
-        Path | None,
+        list[Path] | None,
         option(
             "--crypter.key-file",
             metavar="FILE",
-            help="File that contains the backup encryption key in hexadecimal.",
+            help=(
+                "File that contains the backup encryption key in hexadecimal. Repeatable: the "
+                "first key writes, and any key reads."
+            ),
         ),
         KEY_FILE,
     ] = None
@@ -60,12 +64,15 @@ class Encryption(OptionGroup, frozen=True):
 
         Raise UsageError if the options are invalid.
         """
-        method, key, key_file = self.crypter_method, self.crypter_key, self.crypter_key_file
+        method, key = self.crypter_method, self.crypter_key
+        key_file, *others = self.crypter_key_file or [None]
         if method is None and key is None and key_file is None:
             return None
-        from bkctl.codec.cipher import make_cipher
+        from bkctl.codec.cipher import make_cipher, with_other_keys
 
-        return make_cipher(method, key, key_file, lambda message: log.warning("key_file", message))
+        warn = partial(log.warning, "key_file")
+        cipher = make_cipher(method, key, key_file, warn)
+        return cipher and with_other_keys(cipher, filter(None, others), warn)
 
     def optional_cipher(self) -> Cipher | None:
         """Return the backup encryption cipher, or None if no usable key is configured.

@@ -23,6 +23,18 @@ OverruleOption = Annotated[
         ),
     ),
 ]
+OverruleLostKey = Annotated[
+    list[Overrule] | None,
+    typer.Option(
+        "--overrule",
+        metavar="WHAT",
+        callback=only_if_given,
+        help=(
+            "With lost-key, back up although no specified key opens the cluster's newest "
+            "encrypted backup, and exit with 8. This option is read only from the command line."
+        ),
+    ),
+]
 OverruleFindings = Annotated[
     list[Overrule] | None,
     typer.Option(

@@ -372,7 +372,7 @@ class FileFetcher:
                 "and --crypter.key-file"
             )
         try:
-            return self._cipher.at(file.cipher_iv, 0).update
+            return self._cipher.of(file.key_check).at(file.cipher_iv, 0).update
         except ValueError as invalid_iv_error:
             raise CorruptionError(
                 f"the file cannot be decrypted: backupmeta records bad data: {invalid_iv_error}"

@@ -12,6 +12,7 @@ name is used only once.
 
 With a key (`Storage.meta_cipher`), the metadata and the report are stored encrypted and
 authenticated, and every read checks them first. Without it, reads return their public view.
+Of several keys, the first writes. The one that opens backupmeta reads the backup's other files.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from bkctl.codec.stream import ByteStream
 from bkctl.errors import CorruptionError, StorageError, UnknownFormatError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.process import interrupts
-from bkctl.repository.backup_dir.encryption import ends_as_sst, without_unused_ivs
+from bkctl.repository.backup_dir.encryption import check_key, ends_as_sst, without_unused_ivs
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.repository.backup_dir.public_view import (
     DataFilesOnly,
@@ -72,6 +73,7 @@ from bkctl.repository.backupmeta.encrypted_meta import (
 )
 from bkctl.repository.backupmeta.meta import BackupMeta, encode_meta, read_meta
 from bkctl.repository.backupmeta.names import (
+    KEY_CHECK_SETTING,
     LOCK_NAME,
     META_NAME,
     REPORT_NAME,
@@ -107,6 +109,7 @@ FILES_NAME, FULL_REPORT_NAME = f"{META_NAME}.files", f"{META_NAME}.report"
 _SCHEMA_FILE = re.compile(r"backupmeta\.schema\.\d+")
 _PROTECTED = re.compile(r"(\.sst|/report\.json|/backupmeta\.(\w+\.\d+|files|report))$")
 _SCHEMA_HEAD_BYTES = 256
+_FINGERPRINT = re.compile(r"[0-9a-f]{16}")
 _OWN_NAMES = frozenset({META_NAME, LOCK_NAME, REPORT_NAME, TAGS_NAME, FILES_NAME, FULL_REPORT_NAME})
 
 
@@ -115,7 +118,7 @@ class StoredMeta(Struct, frozen=True):
 
     `index_names` are the names of the additional files over which a large backupmeta (format
     version 1) or the metadata of an encrypted backup is spread. In a public view, `listed` has the
-    hashes of their stored bytes.
+    hashes of their stored bytes. `key_check` is as in the entries of the files.
     """
 
     meta: BackupMeta
@@ -123,6 +126,7 @@ class StoredMeta(Struct, frozen=True):
     index_names: tuple[str, ...] = ()
     trust: Trust = Trust.UNAUTHENTICATED
     listed: tuple[IndexObject, ...] = ()
+    key_check: str = ""
 
     def damage(self, report: Report | None) -> str:
         """Return a message if the backupmeta file is corrupt, or "" if it is intact.
@@ -165,6 +169,7 @@ class BackupDir:
         self._storage = storage
         self._is_keyless = False
         self._authenticated: tuple[Attachments, bytes] | None = None
+        self._meta_key: Cipher | None = None
 
     def without_key(self) -> BackupDir:
         """Return the directory as a reader without a key sees it."""
@@ -175,6 +180,13 @@ class BackupDir:
     @property
     def _cipher(self) -> Cipher | None:
         return None if self._is_keyless else self._storage.meta_cipher
+
+    def key(self) -> Cipher | None:
+        """Return the key that opens backupmeta, or else the one that writes."""
+        if self._meta_key is None and self._cipher and self._cipher.others and self.is_complete():
+            with self._open_meta():
+                pass
+        return self._meta_key or self._cipher
 
     @property
     def storage(self) -> Storage:
@@ -344,7 +356,7 @@ class BackupDir:
         absent = FILES_NAME, FULL_REPORT_NAME if report.is_salvaged else ""
         names = (name for name in stored.index_names if name not in absent)
         report = replace(report, files_sha256=self._store_file_list(stored.meta, names))
-        data = encode_public_report(report, claim, self._cipher)
+        data = encode_public_report(report, claim, self._cipher.of(stored.key_check))
         self._storage.write(self.object_name(REPORT_NAME), data)
 
     def publish(
@@ -485,8 +497,29 @@ class BackupDir:
             names = (*(each.name for each in listed), FILES_NAME)
             return StoredMeta(meta, sha256, names, opened.trust, listed)
         if opened.trust is Trust.AUTHENTICATED:
-            return StoredMeta(meta, sha256, (*names, FULL_REPORT_NAME, FILES_NAME), opened.trust)
-        return StoredMeta(without_unused_ivs(self.open_file, meta), sha256, names)
+            names = *names, FULL_REPORT_NAME, FILES_NAME
+        else:
+            meta = without_unused_ivs(self.open_file, meta)
+        if key_check := self._other_key_of(meta):
+            meta = replace(meta, files=tuple(replace(e, key_check=key_check) for e in meta.files))
+        return StoredMeta(meta, sha256, names, opened.trust, key_check=key_check)
+
+    def _other_key_of(self, meta: BackupMeta) -> str:
+        """Return the fingerprint of the backup's key, or "" unless it is one that only reads."""
+        cipher, key = self._cipher, self._meta_key
+        if cipher is None or not cipher.others:
+            return ""
+        if key is None or key is cipher:  # backupmeta is plaintext, so only the files can tell.
+            key = self._key_of_files(meta, cipher)
+        return key.check_value if key in cipher.others else ""
+
+    def _key_of_files(self, meta: BackupMeta, cipher: Cipher) -> Cipher:
+        """Return the key that decrypts the files, or else the one that backup.lock names."""
+        for key in cipher.keys:
+            with suppress(UsageError):  # It is the wrong key.
+                if check_key(self.where, self.open_file, meta.files, key):
+                    return key
+        return cipher.of(self._named_key())
 
     def walk_meta(self, sink: Sink) -> tuple[backup_pb2.BackupMeta, bytes]:
         """Stream the entries of backupmeta (SST files, schemas, key ranges) to the receiver `sink`.
@@ -556,7 +589,11 @@ class BackupDir:
         if not has_mark(stored):
             if self._authenticated is not None:
                 raise self._forged()
-            plaintext = decrypt_meta(stored, cipher)
+            plaintext, self._meta_key = stored, cipher
+            for key in cipher.keys if cipher else ():
+                if (plaintext := decrypt_meta(stored, key)) is not stored:
+                    self._meta_key = key
+                    break
             try:
                 yield _OpenMeta(plaintext, stored.sha256, Trust.UNAUTHENTICATED)
             except CorruptionError:
@@ -567,17 +604,33 @@ class BackupDir:
             with self.open_index(FILES_NAME) as files:
                 yield _OpenMeta(files, stored.sha256, Trust.PUBLIC, FILES_NAME)
                 self._check_public_meta(files.sha256())
-        elif found := authenticate(stored, cipher, f"{self.where}: {META_NAME}"):
+        else:
+            found = self._authenticate(stored, cipher)
             sha256 = found.sha256
             self._authenticated = found.attached, sha256
             yield _OpenMeta(found.message, lambda: sha256, Trust.AUTHENTICATED, authentic=found)
-        elif has_label(stored, cipher) or self._was_written_with(cipher):
+
+    def _authenticate(self, stored: StoredObject, cipher: Cipher) -> Authentic:
+        """Return the parts of the marked backupmeta `stored`, and remember which key opens it."""
+        for key in cipher.keys:
+            if found := authenticate(stored, key, f"{self.where}: {META_NAME}"):
+                self._meta_key = key
+                return found
+        if any(has_label(stored, key) or self._was_written_with(key) for key in cipher.keys):
             raise self._forged()
-        else:
-            raise EncryptedMetaError(
-                f"{self.where}: cannot decrypt {META_NAME}: the key or the method is wrong, or the "
-                "file was altered; check --crypter.method and --crypter.key"
-            )
+        named = self._named_key()
+        needs = f"needs the key with the fingerprint {named}" if named else "names no key"
+        raise EncryptedMetaError(
+            f"{self.where}: cannot decrypt {META_NAME}: the key or the method is wrong, or the "
+            f"file was altered. The backup {needs}, and {cipher.describe()}; add the backup's key "
+            "with --crypter.key-file"
+        )
+
+    def _named_key(self) -> str:
+        """Return the key's fingerprint in backup.lock, which nothing authenticates, or ""."""
+        settings = self._read_claim_fields().get("settings")
+        named = settings.get(KEY_CHECK_SETTING) if isinstance(settings, dict) else None
+        return named if isinstance(named, str) and _FINGERPRINT.fullmatch(named) else ""
 
     def _was_written_with(self, cipher: Cipher) -> bool:
         """Return whether backup.lock or report.json shows that the backup has this key."""
@@ -663,7 +716,7 @@ class BackupDir:
         Raise CorruptionError if the file is missing. Raise UsageError if the file is encrypted and
         no encryption key was specified.
         """
-        cipher = self._cipher
+        cipher = self.key() if iv else None
         if iv.startswith(META_MARK):
             raise ForgedError(
                 f"{self.where}: the metadata is corrupt: {file_name} has the IV of a {META_NAME}"

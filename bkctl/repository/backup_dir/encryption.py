@@ -168,7 +168,7 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
         return reader
     if cipher is None:
         raise _no_key(file.name)
-
+    cipher = cipher.of(file.key_check)
     try:
         if file.chunk_tags:
             return AuthenticatingReader(reader, cipher, file)
@@ -184,15 +184,15 @@ def plain_reader(reader: RandomReader, file: BackupFile, cipher: Cipher | None) 
 
 def check_key(
     where: str, open_file: OpenFile, files: Iterable[BackupFile], cipher: Cipher | None
-) -> None:
+) -> bool:
     """Raise UsageError if files are encrypted and `cipher` is missing or has the wrong key.
 
     The key is wrong if a file with a valid SHA-256 does not decrypt to an SST file. Corrupt files
-    are ignored here.
+    are ignored here. Return whether a file has proven the key right.
     """
     encrypted = [file for file in files if file.cipher_iv]
     if not encrypted:
-        return
+        return False
     if cipher is None:
         raise _no_key(where)
     # The search must not give up, because a wrong key would make intact files look corrupt.
@@ -200,14 +200,16 @@ def check_key(
         try:
             with open_file(file.name) as reader:
                 if ends_as_sst(plain_reader(reader, replace(file, chunk_tags=b""), cipher)):
-                    return
+                    return True
                 if HashingReader(reader).digest() == file.sha256:
                     raise UsageError(
                         f"{where}: cannot decrypt {file.name}: the key or the method is wrong "
-                        "(the file itself is intact); check --crypter.method and --crypter.key"
+                        f"(the file itself is intact), and {cipher.describe()}; check "
+                        "--crypter.method and --crypter.key"
                     )
         except (CorruptionError, NotFoundError, UnreadableFileError):
             continue
+    return False
 
 
 def _smallest(files: Iterable[BackupFile]) -> list[BackupFile]:

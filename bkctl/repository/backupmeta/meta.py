@@ -71,6 +71,8 @@ class BackupFile(Struct, frozen=True):
     - `content`: an optional digest of the file's RawKV data, excluding timestamps.
     - `chunk_tags`: what authenticates each part of an encrypted file (`bkctl.codec.chunk_tags`).
       It is empty in the backups of br and of earlier releases.
+    - `key_check`: the fingerprint of the file's key, if that is not the first of the user's keys.
+      It is not stored in backupmeta.
     """
 
     name: str
@@ -87,6 +89,7 @@ class BackupFile(Struct, frozen=True):
     cipher_iv: Hex = b""
     content: Hex = b""
     chunk_tags: Hex = b""
+    key_check: str = ""
 
     @property
     def keys(self) -> KeyRange:
@@ -178,7 +181,9 @@ def encode_meta(meta: BackupMeta) -> bytes:
 
 def file_message(file: BackupFile) -> backup_pb2.File:
     """Convert a BackupFile to the protobuf File message used in backupmeta."""
-    return backup_pb2.File(**asdict(file))
+    fields = asdict(file)
+    del fields["key_check"]
+    return backup_pb2.File(**fields)
 
 
 def read_meta(

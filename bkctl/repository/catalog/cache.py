@@ -79,12 +79,12 @@ def entry_name(backup_name: str, kind: str) -> str:
 def encode_entry(value: object, key: bytes, cipher: Cipher | None) -> bytes:
     """Serialize `value`, so that `decode_entry` accepts it only with this `key` and `cipher`."""
     data = zlib.compress(msgspec.msgpack.encode(value), 1)
-    return cipher.seal(data, _FORMAT + key) if cipher else _checksum(data, key) + data
+    return cipher.seal(data, _context(key, cipher)) if cipher else _checksum(data, key) + data
 
 
 def decode_entry[T](entry: bytes, key: bytes, cipher: Cipher | None, wanted: type[T]) -> T | None:
     """Parse the result of `encode_entry`; return None if it is corrupt or has another key."""
-    data = cipher.unseal(entry, _FORMAT + key) if cipher else entry[_CHECKSUM_SIZE:]
+    data = cipher.unseal(entry, _context(key, cipher)) if cipher else entry[_CHECKSUM_SIZE:]
     if data is None or not (cipher or entry[:_CHECKSUM_SIZE] == _checksum(data, key)):
         return None
     try:
@@ -92,6 +92,11 @@ def decode_entry[T](entry: bytes, key: bytes, cipher: Cipher | None, wanted: typ
         return msgspec.msgpack.decode(plain, type=wanted, dec_hook=lambda _, value: value)
     except (zlib.error, msgspec.DecodeError):
         return None
+
+
+def _context(key: bytes, cipher: Cipher) -> bytes:
+    """Return what binds an entry to all of the user's keys, on which its content depends."""
+    return _FORMAT + key + ("".join(cipher.check_values).encode() if cipher.others else b"")
 
 
 def read_entry[T](storage: Storage, name: str, fingerprint: bytes, wanted: type[T]) -> T | None:

@@ -129,7 +129,9 @@ class Chains:
         if facts.kind != "incr":
             return None
         ending = self._ending.get(facts.base_end_ts or facts.start_ts, [])
-        bases = [base for base in ending if _is_base(base, backup)]
+        bases = [
+            base for base in ending if _is_base(base, backup) and not _is_rekeyed(base, backup)
+        ]
         if facts.trust is not Trust.UNAUTHENTICATED:
             bases = [base for base in bases if _is_proven_base(base, facts)]
         elif facts.base:
@@ -596,6 +598,15 @@ def _is_base(base: BackupSummary, backup: BackupSummary) -> bool:
 def _is_fill_of(facts: BackupFacts, base: BackupFacts) -> bool:
     """Return whether `facts` describes the temporary backup that fills the lost keys of `base`."""
     return facts.start_ts == facts.end_ts and facts.base_sha256 == base.sha256 != b""
+
+
+def _is_rekeyed(base: BackupSummary, backup: BackupSummary) -> bool:
+    """Return whether `base` is a merge with another key than that of `backup`.
+
+    It cannot replace the chain that it was merged from, because a chain has one key.
+    """
+    keys = {base.key_check, backup.key_check} - {""}
+    return bool(base.facts.merged_sha256) and len(keys) > 1
 
 
 def _is_proven_base(base: BackupSummary, facts: BackupFacts) -> bool:

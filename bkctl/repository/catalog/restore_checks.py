@@ -108,7 +108,7 @@ class RestoreChecks:
 
     def key_refusal(self, chain: Sequence[BackupSummary], cipher: Cipher | None) -> str:
         """Return why `cipher` does not decrypt a chain, or ""."""
-        readable = ("", cipher.check_value if cipher else "")
+        readable = ("", *(cipher.check_values if cipher else ()))
         # The recorded fingerprint saves the download. It has no checksum, so the files decide.
         doubtful = (
             e

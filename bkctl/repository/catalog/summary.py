@@ -427,6 +427,11 @@ class BackupSummary(Struct, frozen=True):
         return max(0, sum(map(len, texts)) + keys + pointers - _USUAL_TEXTS)
 
     @property
+    def key_check(self) -> str:
+        """The fingerprint of the backup's key, or "" if it names none."""
+        return self.facts.key_check or (self.claim.key_check if self.claim else "")
+
+    @property
     def claimed_by(self) -> str:
         """A description of the run that started the backup: `host HOST, pid PID, since TIME`.
 
@@ -668,7 +673,7 @@ def _own_facts(backup_dir: BackupDir, meta: MetaTotals, run: _Run, trust: Trust)
     elif trust is Trust.UNAUTHENTICATED:
         facts = replace(facts, adoption_id=adoption_id(backup_dir, meta.sha256))
     elif trust is Trust.AUTHENTICATED:
-        facts = replace(facts, key_check=cipher.check_value)
+        facts = replace(facts, key_check=(backup_dir.key() or cipher).check_value)
     return _with_trust(facts, run.report, trust)
 
 

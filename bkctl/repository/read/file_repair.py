@@ -174,7 +174,7 @@ class FileRepair:
 
     def _replace(self, file: BackupFile, records: Iterable[Record]) -> None:
         path = self._folder / f"{uuid.uuid4().hex}.sst"
-        cipher = self._cipher if file.cipher_iv else None
+        cipher = self._cipher.of(file.key_check) if self._cipher and file.cipher_iv else None
         writer = SstWriter(path, Compression(), cipher=cipher, has_free_core=False)
         with contextlib.ExitStack() as unfinished:
             unfinished.callback(writer.abandon)

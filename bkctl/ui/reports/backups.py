@@ -52,6 +52,7 @@ def summary_document(backup: BackupSummary) -> dict[str, object]:
         "start_key": facts.window.start_key.hex().upper() if facts.window else None,
         "end_key": facts.window.end_key.hex().upper() if facts.window else None,
         "databases": list(facts.br_tables.databases) if facts.br_tables else None,
+        "key_fingerprint": backup.key_check or None,
         "files": facts.files,
         "size": facts.size,
         "total_kvs": facts.total_kvs,
@@ -193,6 +194,11 @@ def _known_through(details: BackupDetails) -> Iterator[tuple[str, str]]:
         )
 
 
+def _key(backup: BackupSummary) -> Iterator[tuple[str, str]]:
+    if backup.key_check:
+        yield "key", f"fingerprint {backup.key_check}"
+
+
 def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str, str]]:
     """Yield the (label, text) lines that describe a backup, such as its age, mode and key range.
 
@@ -211,6 +217,7 @@ def backup_properties(details: BackupDetails, now: float) -> Iterator[tuple[str,
         yield "age", format_duration(now - backup.created)
     if facts.mode:
         yield "mode", facts.mode
+    yield from _key(backup)
     if meta is not None:
         is_earlier = is_own(meta.br_version) and facts.trust is Trust.UNAUTHENTICATED
         is_half = is_earlier and any(file.cipher_iv for file in meta.files)

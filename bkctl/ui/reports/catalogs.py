@@ -152,6 +152,8 @@ def _remarks(node: ChainNode) -> Iterator[str]:
             yield f"TSO {facts.start_ts} to {facts.end_ts}"
         else:
             yield f"{describe_window(backup)} (TSO {facts.end_ts})"
+    if backup.key_check:
+        yield f"needs the key with the fingerprint {backup.key_check}"
     if facts.br_tables is not None or facts.tables:
         yield redaction.text(facts.scope.describe())
     yield from describe_problems(node)

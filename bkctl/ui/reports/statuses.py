@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from msgspec import Struct
@@ -89,7 +90,11 @@ def _chain_document(status: RepositoryStatus, chain: ChainHealth) -> dict[str, o
         "mode": facts.mode,
         "scope": redaction.text(facts.scope.describe()),
         "newest": chain.newest.name,
-        "restorable": [{"name": e.name, "end_ts": e.facts.end_ts} for e in chain.restorable],
+        "key_fingerprint": chain.newest.key_check or None,
+        "restorable": [
+            {"name": e.name, "end_ts": e.facts.end_ts, "key_fingerprint": e.key_check or None}
+            for e in chain.restorable
+        ],
         "with_log": times and {"start_ts": times.start_ts, "end_ts": times.end_ts},
         "age_seconds": None if chain.age is None else round(chain.age),
         "running_since": chain.running_since or None,
@@ -220,6 +225,9 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
         yield "confirmed", _confirmed_text([each.facts for each in chain.chain])
     else:
         yield "restorable", "no complete backup"
+    keys = Counter(each.key_check for each in reversed(chain.restorable) if each.key_check)
+    for key, backups in keys.items():
+        yield "key", f"fingerprint {key}, for {format_count(backups, 'backup')}"
     if chain.running_since:
         yield "running", f"a backup, since {chain.running_since}"
     if status.log is not None:
@@ -255,7 +263,7 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
         advice = "run the scheduled backup now, which avoids the damage; to see what is affected"
         return advice, command("verify", current.get(FindingKind.FILES, name))
     if chain.condition is Condition.WRONG_KEY:
-        return "find the key of these backups; if it is lost, run the scheduled backup now", ""
+        return "find the key of these backups; if it is lost, back up with --overrule lost-key", ""
     if chain.condition is Condition.INCOMPLETE:
         return "take a backup of all stores, without --allow-gaps and --allow-minority", ""
     if FindingKind.REPLICAS in current:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import shutil
@@ -150,6 +151,16 @@ def test_a_corrupt_file_and_a_wrong_key_are_reported_alike(made, on_hosts, tmp_p
     wrong = *KEY[:3], "22" * 16
     refused = on_hosts(*verify, *wrong, "--no-against")
     assert (refused.code, refused.stderr) == (2, bkctl(*verify, *wrong, "--json").stderr)
+
+
+def test_the_hosts_read_with_any_key(made, on_hosts, tmp_path):
+    keys = [*KEY[:2]]
+    for name, key in ("new", "22" * 16), ("old", KEY[3]):
+        (tmp_path / name).write_text(key)
+        keys += "--crypter.key-file", tmp_path / name
+    done = on_hosts("verify", "--storage", made.backups, "--level", "deep", *keys, "--no-against")
+    assert done.code == 0, done.stderr
+    assert '"through": "hosts"' in json.dumps(done.document)
 
 
 def test_a_copy_on_the_hosts_is_not_taken_for_the_backup(made, on_hosts, tmp_path, monkeypatch):

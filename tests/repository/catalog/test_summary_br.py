@@ -93,6 +93,15 @@ def test_an_encrypted_backup_is_read_as_br_wrote_it(tmp_path, key):
     assert [path.name for path in repository.glob("[!.]*")] == ["encrypted"]
 
 
+def test_the_key_of_an_encrypted_backup_need_not_be_the_first(tmp_path, key):
+    repository = copy_real(tmp_path / "r", "encrypted")
+    (tmp_path / "new.key").write_text("ab" * 32)
+    both = "--crypter.key-file", tmp_path / "new.key", *key
+    assert bkctl("verify", "--level", "deep", "--storage", repository, *both).code == 0
+    scan = "scan", "encrypted", "--storage", repository, "--start-key", "crm.contacts_r"
+    assert bkctl(*scan, *both).stdout == bkctl(*scan, *key).stdout != ""
+
+
 @pytest.mark.parametrize("has_key", [False, True])
 def test_a_missing_or_wrong_key_is_named(tmp_path, has_key):
     copy_real(tmp_path, "encrypted")

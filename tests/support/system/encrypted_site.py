@@ -24,6 +24,13 @@ class EncryptedSite(Site):
         lock.write_text(json.dumps({k: v for k, v in claim.items() if k != "run_id"}))
         shutil.rmtree(self.repo / ".bkctl-cache", ignore_errors=True)
 
+    def backup_with_lost_key(self, name, age, *options):
+        """Take a backup that lacks the key of the newest one."""
+        what = "--db", self.db, "--name", name, "--end-ts", self.ts(age), "--overrule", "lost-key"
+        done = self.run("backup", *what, "--warnings-only", "--json", *options)
+        assert done.code == 8, done.stderr
+        return done
+
     def plant(self, name, age, *options):
         """Add a plaintext backup that was taken into another repository."""
         elsewhere = copy.copy(self)

@@ -60,7 +60,7 @@ def take(
             "--storage",
             site.repository,
             *options,
-            *(crypter or ("--crypter.method", "plaintext")),
+            *site.writing_with(crypter),
             "--jobs",
             1,
             "--json",

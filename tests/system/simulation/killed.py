@@ -40,7 +40,7 @@ def killed(life: Life, dice: random.Random) -> None:
     command = (
         *("backup", "--db", life.store.path),
         *("--region-map", "store", "--storage", life.repository, *options),
-        *(life.crypter or ("--crypter.method", "plaintext")),
+        *life.writing_with(life.crypter),
         *("--jobs", 1, "--progress", "none"),
     )
     folder, changes = life.repository / name, dice.randint(1, MOST_CHANGES)

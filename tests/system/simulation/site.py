@@ -13,6 +13,7 @@ from tests.system.simulation.clock import Clock
 from tests.system.simulation.truth import Answers
 
 CRYPTER = ("--crypter.method", "aes256-ctr", "--crypter.key")
+KEYS = "11" * 32, "22" * 32
 
 
 class WrongError(Exception):
@@ -87,6 +88,17 @@ class Site(ABC):
 
     def __post_init__(self) -> None:
         self.repository = self.folder / "repo"
+
+    def writing_with(self, crypter: tuple[str, ...]) -> tuple[object, ...]:
+        """Return the options of a backup with the key of `crypter`, which name the others too."""
+        if not crypter:
+            return "--crypter.method", "plaintext"
+        options: list[object] = [*crypter[:2]]
+        for key in crypter[-1], *KEYS:
+            (path := self.folder / f"{key[:2]}.key").touch(0o600)
+            path.write_text(key)
+            options += "--crypter.key-file", path
+        return tuple(options)
 
     def close(self) -> None:  # noqa: B027 - only some kinds of life hold a store open
         """Release open resources; subclasses override this."""
