@@ -5,6 +5,9 @@
 A flush is read at the time of its last record, and at the time of the next backup or else at the
 log's checkpoint. The base is always the backup before it. Each read gets a new repository: one as
 it was written, and one that `verify` has checked while the log was whole.
+
+Each table is also read just before each of its accidents, in a repository that `verify` has not
+seen. With --accidents, only these reads are made.
 """
 
 from __future__ import annotations
@@ -15,12 +18,16 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import cached_property, partial
+from itertools import chain
 from pathlib import Path
 
 from bkctl.codec.proto.backup_pb2 import BackupMeta
 from bkctl.codec.proto.log_backup_pb2 import Metadata
+from tests.pitr.accidents import Accident, accidents
 from tests.support.console import Outcome, bkctl
 from tests.support.inline_execution import inline
 
@@ -29,18 +36,23 @@ class When(StrEnum):
     AT_BACKUP = "at a later backup"
     BETWEEN = "between backups"
     AFTER = "after the newest backup"
+    ACCIDENT = "just before an accident"
 
 
 class Result(StrEnum):
     RIGHT = "right"
-    REFUSED = "refused"
-    WRONG = "wrong"
+    REFUSED = "refused or marked"
+    WRONG = "wrong with exit code 0"
     NO_ANSWER = "whole log refused"
 
 
 @dataclass(frozen=True)
 class Read:
-    """One export without a flush. `is_seen` says that `verify` has seen the flush before."""
+    """One export without a flush. `is_seen` says that `verify` has seen the flush before.
+
+    For a wrong read, `is_shown` says that some table of the next backup differs from the log, and
+    `claims_check` that the read has named a backup that checked it.
+    """
 
     flush: str
     base: str
@@ -48,11 +60,15 @@ class Read:
     when: When
     is_seen: bool
     result: Result
+    table: str = ""
+    is_shown: bool = False
+    claims_check: bool = False
 
     @property
     def is_fault(self) -> bool:
-        """Whether the rows are wrong although bkctl could know of the loss."""
-        return self.result is Result.WRONG and (self.is_seen or self.when is When.AT_BACKUP)
+        """Whether the rows are wrong although bkctl could know of the loss, or denies it."""
+        could_know = self.is_seen or self.is_shown or self.when is When.AT_BACKUP
+        return self.result is Result.WRONG and (could_know or self.claims_check)
 
 
 class Sweep:
@@ -61,8 +77,8 @@ class Sweep:
     def __init__(self, work: Path, log: Path, backups: Sequence[Path], tables: Sequence[str] = ()):
         self._work, self._log = work, work / "log"
         self._source = "--storage", work / "repository", "--log", self._log, "--jobs", 1
-        self._filters = [word for each in tables for word in ("--filter", each)]
-        self._answers: dict[tuple[str, int], dict[str, bytes] | None] = {}
+        self._tables = tuple(tables)
+        self._answers: dict[tuple[str, int, str], dict[str, bytes] | None] = {}
         _copy(log, self._log)
         for each in backups:
             _copy(each, work / "unseen" / each.name)
@@ -77,13 +93,32 @@ class Sweep:
     def reads_without(self, flush: Path) -> Iterator[Read]:
         """Yield the reads that the loss of a flush can change, with their results."""
         metadata = Metadata.FromString(flush.read_bytes())
-        files = [flush, *(self._log / each.path for each in metadata.file_groups)]
         for base, ts, when in self._times(metadata.min_ts, metadata.max_ts):
-            if (base, ts) not in self._answers:
-                self._answers[base, ts] = self._export(base, ts, is_seen=False)[1]
             for is_seen in (False, True):
-                result = self._judge(files, base, ts, is_seen=is_seen)
-                yield Read(flush.name, base, ts, when, is_seen, result)
+                yield self._judge(flush, base, ts, when, is_seen=is_seen)
+
+    @cached_property
+    def accidents(self) -> list[Accident]:
+        """The statements that empty or rewrite a table after the first backup."""
+        ends = [*(ts for ts, _ in self._backups[1:]), self._checkpoint]
+        _copy(self._work / "unseen", repository := self._work / "repository")
+        spans = zip(self._backups, ends, strict=True)
+        return [e for (_, base), end in spans for e in accidents(repository, base, self._log, end)]
+
+    def accidents_after(self, flush: Path) -> list[Accident]:
+        """Return the accidents before which a flush may have commits that the base lacks."""
+        metadata = Metadata.FromString(flush.read_bytes())
+        ends = {name: ts for ts, name in self._backups}
+        return [
+            each
+            for each in self.accidents
+            if ends[each.base] < metadata.max_ts and metadata.min_ts <= each.before_ts
+        ]
+
+    def read_before(self, accident: Accident, flush: Path) -> Read:
+        """Read a table just before its accident, without a flush."""
+        base, ts, table = accident.base, accident.before_ts, accident.table
+        return self._judge(flush, base, ts, When.ACCIDENT, table, is_seen=False)
 
     def _times(self, first: int, last: int) -> Iterator[tuple[str, int, When]]:
         ends = [*(ts for ts, _ in self._backups[1:]), self._checkpoint]
@@ -94,25 +129,51 @@ class Sweep:
                     yield base, last, When.AFTER if is_newest else When.BETWEEN
                 yield base, end, When.AFTER if is_newest else When.AT_BACKUP
 
-    def _judge(self, lost: list[Path], base: str, ts: int, *, is_seen: bool) -> Result:
-        if (true := self._answers[base, ts]) is None:
-            return Result.NO_ANSWER
+    def _judge(
+        self, flush: Path, base: str, ts: int, when: When, table: str = "", *, is_seen: bool
+    ) -> Read:
+        read = partial(Read, flush.name, base, ts, when, is_seen, table=table)
+        if (base, ts, table) not in self._answers:
+            self._answers[base, ts, table] = self._export(base, ts, table, is_seen=False)[1]
+        if (true := self._answers[base, ts, table]) is None:
+            return read(Result.NO_ANSWER)
+        with self._without(flush):
+            done, files = self._export(base, ts, table, is_seen=is_seen)
+            assert "Traceback" not in done.stderr, done.stderr
+            if files is None or files == true:
+                return read(Result.REFUSED if files is None else Result.RIGHT)
+            claims_check = done.document["log_check"]["backup"] is not None
+            return read(Result.WRONG, is_shown=self._is_shown(ts), claims_check=claims_check)
+
+    @contextmanager
+    def _without(self, flush: Path) -> Iterator[None]:
+        groups = Metadata.FromString(flush.read_bytes()).file_groups
+        lost = flush, *(self._log / each.path for each in groups)
         contents = {path: path.read_bytes() for path in lost}
         for path in lost:
             path.unlink()
-        done, files = self._export(base, ts, is_seen=is_seen)
-        for path, content in contents.items():
-            path.write_bytes(content)
-        assert "Traceback" not in done.stderr, done.stderr
-        return Result.REFUSED if files is None else Result.RIGHT if files == true else Result.WRONG
+        try:
+            yield
+        finally:
+            for path, content in contents.items():
+                path.write_bytes(content)
+
+    def _is_shown(self, ts: int) -> bool:
+        """Return whether `verify` finds that the log differs from the next backup after `ts`."""
+        if not (later := [name for end, name in self._backups[1:] if end >= ts]):
+            return False
+        _copy(self._work / "unseen", self._work / "repository")
+        checked = bkctl("verify", later[0], *self._source, "--json").document
+        return any(e["findings"] for each in checked for e in each.get("log_comparisons", ()))
 
     def _export(
-        self, base: str, ts: int, *, is_seen: bool
+        self, base: str, ts: int, table: str, *, is_seen: bool
     ) -> tuple[Outcome, dict[str, bytes] | None]:
         """Return the outcome, and the files of rows and definitions if the export succeeded."""
         _copy(self._work / ("seen" if is_seen else "unseen"), self._work / "repository")
+        filters = (word for e in ([table] if table else self._tables) for word in ("--filter", e))
         with tempfile.TemporaryDirectory(dir=self._work) as out:
-            done = bkctl("export", base, *self._source, *self._filters, "--at", ts, "--to", out)
+            done = bkctl("export", base, *self._source, *filters, "--at", ts, "--to", out, "--json")
             paths = (each for each in Path(out).glob("*") if each.suffix in (".csv", ".sql"))
             files = {each.name: each.read_bytes() for each in paths}
         return done, None if done.code else files
@@ -136,13 +197,16 @@ def main() -> int:
     parser.add_argument("log", type=Path)
     parser.add_argument("backups", type=Path, nargs="+")
     parser.add_argument("--filter", action="append", default=[], help="as for export")
+    parser.add_argument("--accidents", action="store_true", help="make no other reads")
     given = parser.parse_args()
     reads = []
     with tempfile.TemporaryDirectory() as work, inline():
         sweep = Sweep(Path(work), given.log, given.backups, given.filter)
         print(f"{len(sweep.flushes)} flushes; verify exits with {sweep.verified.code}", flush=True)
+        print(f"{len(sweep.accidents)} accidents", flush=True)
         for flush in sweep.flushes:
-            for read in sweep.reads_without(flush):
+            before = (sweep.read_before(each, flush) for each in sweep.accidents_after(flush))
+            for read in chain(before, () if given.accidents else sweep.reads_without(flush)):
                 reads.append(read)
                 if read.result in (Result.WRONG, Result.NO_ANSWER):
                     print("FAULT" if read.is_fault else "note", json.dumps(vars(read)), flush=True)
@@ -150,7 +214,8 @@ def main() -> int:
         for when in When:
             counts = Counter(e.result for e in reads if (e.is_seen, e.when) == (is_seen, when))
             figures = ", ".join(f"{counts[each]} {each.value}" for each in Result)
-            print("after verify," if is_seen else "not verified,", f"{when.value}: {figures}")
+            if counts:
+                print("after verify," if is_seen else "not verified,", f"{when.value}: {figures}")
     return any(read.is_fault for read in reads)
 
 

@@ -13,11 +13,12 @@ import zstandard
 
 from bkctl.codec.tso import compose
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.backup import Indexes, ReplayRequest, replaying, select_keys
 from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.tablecodec import part_of
+from bkctl.verdict.kinds import Level
 from examples.real_cluster import extract
 from tests.support.br import log_faults
 from tests.support.br.log_writer import LogWriter
@@ -127,7 +128,12 @@ def test_a_read_finds_no_difference_from_an_intact_log(real: Real, tmp_path: Pat
     for _ in ("compared", "recorded"):
         with replaying(request, open_log(LocalStorage(real.log))) as replay:
             assert [gap.reason for gap in replay.gaps if "later backup" in gap.reason] == []
-            assert (replay.warnings, replay.cross_check.backup) == ((), "end")
+            # The log lacks an ingested index, which is neither proven nor a sign of a loss.
+            assert (replay.warnings, replay.cross_check.backup) == ((), "")
+            assert {each.level for each in choice.gate.verdict.notices} == {Level.WRONG}
+    rows = ReplayRequest(choice, select_keys(None), Indexes.IGNORE)
+    with replaying(rows, open_log(LocalStorage(real.log))) as replay:
+        assert "end" in (replay.cross_check.backup, replay.cross_check.partly)
 
 
 def test_a_br_backup_is_checked_with_its_definitions(real: Real, tmp_path: Path) -> None:

@@ -33,7 +33,8 @@ def cross_check_fields() -> dict[str, object]:
     if (check := _current()) is None:
         return origin
     after = None if check.backup else check.unchecked_after
-    return origin | {"log_check": {"backup": check.backup or None, "unchecked_after_ts": after}}
+    fields = {"backup": check.backup or None, "unchecked_after_ts": after}
+    return origin | {"log_check": fields | ({"partly": check.partly} if check.partly else {})}
 
 
 def print_cross_check(page: Page, label: str = "  log     ") -> None:
@@ -62,4 +63,7 @@ def _current() -> CrossCheck | None:
 def _describe(check: CrossCheck) -> str:
     if check.backup:
         return f"checked against backup {check.backup}"
-    return f"not checked against a backup after {format_ts(check.unchecked_after)}"
+    text = f"not checked against a backup after {format_ts(check.unchecked_after)}"
+    if check.partly:
+        text += f"; backup {check.partly} confirms only the rows that were not written again"
+    return text

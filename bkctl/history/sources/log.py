@@ -34,7 +34,7 @@ from bkctl.history.model import (
     Schemas,
     Version,
 )
-from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.write import LOCK
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import (
@@ -162,7 +162,7 @@ class _LogHistory:
             storage, chain, values, lambda needed: self.schemas(needed)[1], (), with_schemas
         )
         window = LogWindow(log, self._replay_start, end_ts, work_dir)
-        self._gaps = GapFinder(window, base, cluster)
+        self._gaps = GapFinder(window, base, cluster, start_ts)
         self._without_base: set[int | None] = set()
         self._verdicts: dict[int, AuditResult] = {}
         self._overwritten: dict[int, bool] = {}
@@ -307,7 +307,10 @@ class _LogHistory:
         elif physical_id not in self._announced:
             # An undo of one transaction asks about each table, which may have lost a part of it.
             self._admit(self._unread_doubts, keys_of_ids([physical_id]))
-        self._admit(gap.notice for gap in self._gaps.difference(physical_id))
+        gaps = [gap.notice for gap in self._gaps.difference(physical_id)]
+        doubts = () if gaps else self._gaps.unproven(keys_of_ids([physical_id]))
+        # With equal keys, a doubt about many tables is told once.
+        self._admit([*gaps, *(replace(each, keys=ALL_KEYS) for each in doubts)])
         return self._gaps.unobserved(physical_id)
 
     @cached_property

@@ -339,7 +339,9 @@ class _Replayer:
             if gap.keys - found and (gap.keys & compared or gap.keys - scope):
                 gaps.append(gap)
         self._admit(gaps)
-        self._verdict.admit(self._finder.signs((selected & keys) - _keys_of(gaps), in_rows=True))
+        rest = (selected & keys) - _keys_of(gaps)
+        self._verdict.admit(self._finder.signs(rest, in_rows=True))
+        self._verdict.admit(self._finder.unproven(rest))
         keys |= _keys_of(gaps) & needed & logged
         return self._finish(parent / name, replayed, keys, selected, needed, gaps)
 

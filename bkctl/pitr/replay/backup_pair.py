@@ -6,15 +6,14 @@ run `Sides.compare` in its own workers.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterator, Set
-from itertools import accumulate
+from collections.abc import Callable, Iterable, Iterator, Set
 
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
+from bkctl.pitr.log.backup import encoded_range
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.comparison import continued_at, sides_of, unused_indexes
@@ -31,6 +30,7 @@ from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.replayed_base import ReplayedBase, is_unlimited
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
+from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import BackupSummary
@@ -137,16 +137,36 @@ class BackupPair:
                 yield replace(place, extra_ts=own.extra_ts, is_suspected=True)
 
     def smallest(self, keys: KeySet, size: int) -> KeySet:
-        """Return `keys` without the largest tables, so that about `size` bytes are compared."""
+        """Return `keys` without the largest tables, so that about `size` bytes are compared.
+
+        A table counts with its largest side: an emptied one is small only in the later backup.
+        """
         last = continued_at(self._base, self._later, keys)
-        sizes = Counter[int]()
-        for backup in self._later.chain.backups[0 if last is None else last + 1 :]:
-            for file in backup.meta.files:
-                if own := keys.within(file.keys):
-                    sizes[table_of(own.span.start_key) or 0] += file.size
-        ids = sorted(sizes, key=sizes.__getitem__)
-        count = bisect_right(list(accumulate(sizes[each] for each in ids)), size)
-        return keys - keys_of_ids(ids[count:])
+        newer = self._later.chain.backups[0 if last is None else last + 1 :]
+        sizes = _sizes((file for each in newer for file in each.meta.files), keys)
+        if last is None:
+            sizes |= _sizes(self._base.files, keys)
+        large = []
+        for each in sorted(ids_in(keys), key=lambda each: (sizes[each], each)):
+            own = sizes[each]
+            if own <= size:
+                own = max(own, self._logged_size(each, keys, size))
+            if own > size:
+                large.append(each)
+            else:
+                size -= own
+        return keys - keys_of_ids(large)
+
+    def _logged_size(self, table_id: int, keys: KeySet, most: int) -> int:
+        """Return the log's bytes for a table's `keys`, counting only until they exceed `most`."""
+        log, span = self.log, keys.within(keys_of_ids([table_id]).span).span
+        bounds = log.start_ts + 1, log.end_ts, *encoded_range(span.start_key, span.end_key)
+        size = 0
+        for is_write in (True, False):
+            for part in log.log.index.select(*bounds, is_write=is_write, in_order=False):
+                if (size := size + part.stored_size) > most:
+                    return size
+        return size
 
     def compare(
         self, keys: KeySet, at: int, passes: RangePasses | None, fail: Callable[[Exception], None]
@@ -179,3 +199,12 @@ class BackupPair:
 
         rest = (e for e in (keys - done).ranges if is_compared(KeySet((e,)), self.log, certainty))
         return done | KeySet.of(rest), counts
+
+
+def _sizes(files: Iterable[BackupFile], keys: KeySet) -> Counter[int]:
+    """Return the bytes of the `files` that have some of `keys`, by table ID."""
+    sizes = Counter[int]()
+    for file in files:
+        if own := keys.within(file.keys):
+            sizes[table_of(own.span.start_key) or 0] += file.size
+    return sizes

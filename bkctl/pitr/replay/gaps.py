@@ -28,7 +28,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs
+from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs, ids_created_after
 from bkctl.pitr.replay.commit_counts import CommitCounts
 from bkctl.pitr.replay.comparison_record import parts_of
 from bkctl.pitr.replay.cross_check import CrossCheck
@@ -127,18 +127,27 @@ class GapFinder:
 
     `log` ends at the time to restore to. `cluster` is the log's running cluster. `warnings` names
     evidence that was unreadable. If the log skips damage, so does the finder in the base backup:
-    `unaudited` then has the keys of the tables that it could not check.
+    `unaudited` then has the keys of the tables that it could not check. A history also reads
+    the versions from `first_ts` on.
     """
 
-    def __init__(self, log: LogWindow, base: LogBaseChain, cluster: Witness | None = None) -> None:
+    def __init__(
+        self,
+        log: LogWindow,
+        base: LogBaseChain,
+        cluster: Witness | None = None,
+        first_ts: int | None = None,
+    ) -> None:
         self._log, self._base, self._br_tables = log, base, base.br_tables
         self._cluster, self.unaudited = cluster, NO_KEYS
         self.warnings: list[str] = []
-        self._later = LaterBackups(base.storage, base.chain, log, self.warnings.append)
+        self._later = LaterBackups(base.storage, base.chain, log, self.warnings.append, first_ts)
         self._passes: RangePasses | None = None
         self._expected = self._pending = self._stated = self._empty = NO_KEYS
         self._finders: dict[int, GapFinder] = {}
         self._signs: dict[int, SignFinder] = {}
+        self._judged: dict[Mismatch, bool] = {}
+        self._doubted_after = MAX_TS
         self._look_until(max(log.end_ts, min(log.log.range.end_ts, log.end_ts + _LOOK_AHEAD)))
 
     @property
@@ -181,8 +190,86 @@ class GapFinder:
 
     @property
     def cross_check(self) -> CrossCheck:
-        """How far later backups have checked the keys that were compared so far."""
+        """How far later backups have proven the keys that were compared so far."""
+        if self._doubted_after < MAX_TS:
+            return CrossCheck(unchecked_after=self._doubted_after)
         return self._later.cross_check(self._stated)
+
+    def unproven(self, keys: KeySet) -> list[Notice]:
+        """Return what speaks against those of the expected `keys` that no later backup proves.
+
+        A flush has the commits of all tables, so a loss in one may extend to the others.
+        """
+        later, found = self._compared, list[Notice]()
+        for after_ts, own in later.exposed(keys).items():
+            if not (losses := [each for each in self._losses() if each.end_ts > after_ts]):
+                continue
+            # The log cannot show that a key stayed unchanged if it lacks commits of that time.
+            times = later.first_ts, self._log.end_ts + _NEAR
+            if not any(each.may_span(*times) for each in losses):
+                own = (own - later.passed) | later.written_again(own)
+            if own:
+                self._doubted_after = min(self._doubted_after, after_ts)
+                found.append(Notice(Kind.LOG_UNOBSERVED, {"reason": self._spread(losses[0])}, own))
+        for name, own in later.unread(keys):
+            reason = f"the log may lack changes: it was not compared with the later backup {name}"
+            found.append(Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, own))
+        return found
+
+    def _spread(self, loss: Mismatch) -> str:
+        return (
+            f"the log lacks changes to {self._describe(loss.difference.table_id)} between the "
+            f"backups {loss.base} and {loss.later}, so it may also lack changes to the selected "
+            "rows that no backup can show. Run bkctl verify --log for details"
+        )
+
+    def _describe(self, physical_id: int) -> str:
+        names = (describe_table(e) for e in self._tables if physical_id in e.physical_ids)
+        return next(names, f"the table with the ID {physical_id}")
+
+    def _losses(self) -> list[Mismatch]:
+        """Return the differences in any tables that show lost commits."""
+        own = (each for found in self._later.mismatches.values() for each in found)
+        for each in (*own, *self._surveyed):
+            if each not in self._judged:
+                self._judged[each] = self._looking_ahead(partial(self._is_loss, each))
+        return [each for each, is_loss in self._judged.items() if is_loss]
+
+    @cached_property
+    def _surveyed(self) -> list[Mismatch]:
+        """The differences in the smallest tables, and the recorded ones in all others."""
+        base, log = self._base, self._log
+        jobs, until = self.followed_jobs
+        ids = {id for each in self._tables for id in each.physical_ids}
+        ids |= {id for each in jobs for id in each.job.resulting_ids}
+        keys, in_base = parts_of(ids - {0}), base.chain.coverage.complete_keys
+        if keys - in_base:
+            new = ids_created_after(base.with_schemas or base.chain, log.log, log.work_dir, until)
+            keys &= in_base | keys_of_ids(new)
+        return self._later.survey(keys, self._passes)
+
+    def _is_loss(self, mismatch: Mismatch) -> bool:
+        """Return whether neither ingested files nor the task's filter explain a difference."""
+        own = mismatch.difference
+        loads = self._finder_until(mismatch)._loads.by_id.get(own.table_id, [])
+        loads = [each for each in loads if each.ts <= mismatch.end_ts]
+        if own.is_meta:
+            return not loads and mismatch.since([]) < MAX_TS
+        has_deletes = own.extra_ts and not any(each.overwrites for each in loads)
+        if not (has_deletes or (own.lost_ts and not loads)):
+            return False
+        if own.index_id:
+            return TablePart(own.table_id, own.index_id) in self._logged_indexes
+        return not self._scope.excludes(own.table_id)
+
+    @cached_property
+    def _logged_indexes(self) -> set[TablePart]:
+        """The indexes that were complete at the selected time, without any ingested entries."""
+        if not self._scope.is_complete:
+            return set()
+        own = ((id, e.id) for t in self._tables for id in t.physical_ids for e in t.indexes)
+        unlogged = self._ingested_indexes() | self._indexes_unfinished_at_base()
+        return {TablePart(*each) for each in own} - unlogged
 
     def signs(
         self, keys: KeySet, *, in_rows: bool, expect: Callable[[], None] = lambda: None
@@ -192,9 +279,20 @@ class GapFinder:
         With `in_rows`, their own records are searched too, besides those of TiDB. `expect` is
         called if there is a sign, and may announce `keys`.
         """
-        if not (keys := keys - META_KEYS - self.passed(keys)):
-            return []
-        return [*self._lost_files(keys, in_rows, expect), *self._suspected_differences(keys)]
+        found, keys = list[Notice](), keys - META_KEYS
+        if rest := keys - self.passed(keys):
+            found += *self._lost_files(rest, in_rows, expect), *self._suspected_differences(rest)
+        return found or self._hidden_losses(keys, in_rows)
+
+    def _hidden_losses(self, compared: KeySet, in_rows: bool) -> list[Notice]:
+        """Return a sign that no outage can cause, for keys that a backup has after a new write."""
+        for after_ts, own in self._later.exposed(compared).items():
+            if keys := self._later.written_again(own):
+                finder = self._sign_finder(max(after_ts, self._log.start_ts))
+                if sign := finder.first_of_lost_records(keys if in_rows else NO_KEYS):
+                    self._doubted_after = min(self._doubted_after, after_ts)
+                    return [Notice(Kind.LOG_SIGN, {"sign": sign}, keys)]
+        return []
 
     def _suspected_differences(self, keys: KeySet) -> Iterator[Notice]:
         for each in self._compared.suspected:
@@ -221,14 +319,17 @@ class GapFinder:
         return [Notice(Kind.LOG_SIGN, {"sign": sign}, keys - self.passed(keys))] if sign else []
 
     def _sign(self, keys: KeySet, after_ts: int) -> LossSign | None:
+        store = self._missing_store if after_ts < self._log.end_ts else None
+        return store or self._sign_finder(after_ts).first(keys)
+
+    def _sign_finder(self, after_ts: int) -> SignFinder:
         if after_ts not in self._signs:
             self._signs[after_ts] = SignFinder(
                 replace(self._log, start_ts=after_ts),
                 lambda: settings_ids(self._base.tables(_SYSTEM)),
                 self._was_outage,
             )
-        store = self._missing_store if after_ts < self._log.end_ts else None
-        return store or self._signs[after_ts].first(keys)
+        return self._signs[after_ts]
 
     @cached_property
     def _missing_store(self) -> LossSign | None:
@@ -263,8 +364,7 @@ class GapFinder:
         if not keys - self.passed(keys):
             return self._log.end_ts
         # br backs up only some system tables, so the others count as checked with the user's.
-        found = self.cross_check, self._later.cross_check(keys)
-        return max(self._log.end_ts if each.backup else each.unchecked_after for each in found)
+        return max(map(self._later.compared_through, (self._stated, keys)))
 
     def passed(self, keys: KeySet) -> KeySet:
         """Return those of `keys` that equal a backup from the selected time or later."""
@@ -277,8 +377,7 @@ class GapFinder:
         for each in found:
             # The rows of a recorded load are not transactions.
             if not (each.is_of_rows and self.loads(physical_id)) or each.difference.extra_ts:
-                names = (describe_table(e) for e in self._tables if physical_id in e.physical_ids)
-                name = next(names, f"the table with the ID {physical_id}")
+                name = self._describe(physical_id)
                 reason = f"the log lacks changes to {name}: {each.evidence(self._log.end_ts)}"
                 yield LogGap(keys_of_ids([physical_id]), reason)
                 return
@@ -323,14 +422,18 @@ class GapFinder:
         found, at = self._compared.mismatches.get(physical_id, ()), self._log.end_ts
         return [each for each in found if self._looking_ahead(partial(self._since, each)) <= at]
 
+    def _finder_until(self, mismatch: Mismatch) -> GapFinder:
+        """Return a finder that sees the records of loads up to the later backup of `mismatch`."""
+        end_ts = min(mismatch.end_ts, self._log.log.range.end_ts)
+        if not self._log.end_ts < self._ahead.end_ts < end_ts:
+            return self
+        if end_ts not in self._finders:
+            self._finders[end_ts] = GapFinder(replace(self._ahead, end_ts=end_ts), self._base)
+        return self._finders[end_ts]
+
     def _since(self, mismatch: Mismatch) -> int:
-        finder, end_ts = self, min(mismatch.end_ts, self._log.log.range.end_ts)
-        if self._log.end_ts < self._ahead.end_ts < end_ts:  # The record of a load may be later.
-            if end_ts not in self._finders:
-                self._finders[end_ts] = GapFinder(replace(self._ahead, end_ts=end_ts), self._base)
-            finder = self._finders[end_ts]
-        own, table_id = mismatch.difference, mismatch.difference.table_id
-        since = mismatch.since([] if own.is_meta else finder._loads.by_id.get(table_id, []))
+        own, finder = mismatch.difference, self._finder_until(mismatch)
+        since = mismatch.since([] if own.is_meta else finder._loads.by_id.get(own.table_id, []))
         # Under a filter, a commit may have replaced others that the log lacks too.
         return since if since == MAX_TS or self._scope.is_complete else min(since, self._log.end_ts)
 

@@ -5,6 +5,9 @@
 
 Each key is followed from one backup that has it to the next, until one has all commits up to that
 time. A step is not repeated if `verify` or another read has recorded it for the same log files.
+
+A backup shows only the last version of a key. It therefore proves a key at the time that is read
+only if the key was not written in between; an accident hides what the log had lost before it.
 """
 
 from __future__ import annotations
@@ -12,12 +15,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from copy import copy
 from functools import cached_property, partial
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, OutageError, ReadError, StorageError, UsageError
-from bkctl.keys import NO_KEYS, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.replay.backup_pair import BackupPair, is_same_site, is_trusted
 from bkctl.pitr.replay.comparison_record import (
@@ -50,10 +56,14 @@ _MOST_UNREAD_BYTES = 256 << 20
 
 
 class _Position(Struct, frozen=True):
-    """The `keys` that are checked up to `through`, by `backup` or, without one, by the base."""
+    """The `keys` that are checked up to `through`, by `backup` or, without one, by the base.
+
+    `proven` is the last such time of a backup that is no later than the first time that is read.
+    """
 
     keys: KeySet
     through: int
+    proven: int
     backup: BackupSummary | None = None
 
 
@@ -70,24 +80,36 @@ class _Step(Struct, frozen=True):
 class LaterBackups:
     """Compares `base` plus `log` with later backups. `warn` gets why one could not be used.
 
+    The command reads the versions from `first_ts`, by default the end of `log`, to that end.
+
     `mismatches` has the proven differences by table ID, and `passed` the keys that have none.
     `suspected` has the differences for which the later backup may be the cause.
     `too_large` has the keys that were not compared only because of their size.
     """
 
     def __init__(
-        self, storage: Storage, base: ChainReader, log: LogWindow, warn: Callable[[str], None]
+        self,
+        storage: Storage,
+        base: ChainReader,
+        log: LogWindow,
+        warn: Callable[[str], None],
+        first_ts: int | None = None,
     ) -> None:
         self._storage, self._base, self._log, self._warn = storage, base, log, warn
-        self.mismatches: dict[int, list[Mismatch]] = defaultdict(list)
-        self.passed = self.too_large = NO_KEYS
-        self.suspected: dict[Mismatch, None] = {}
-        self._positions: list[_Position] = []
+        self.first_ts = log.end_ts if first_ts is None else first_ts
+        self._clear_results()
         self._readers: dict[str, ChainReader] = {}
         self._pairs: dict[tuple[str, str], BackupPair] = {}
         self._records: dict[tuple[str, str], ComparisonRecord | None] = {}
         self._failed: set[str] = set()
         self._unreadable: set[str] = set()
+
+    def _clear_results(self) -> None:
+        self.mismatches: dict[int, list[Mismatch]] = defaultdict(list)
+        self.passed = self.too_large = NO_KEYS
+        self.suspected: dict[Mismatch, None] = {}
+        self._positions: list[_Position] = []
+        self._unread: dict[str, KeySet] = defaultdict(lambda: NO_KEYS)
 
     @cached_property
     def _catalog(self) -> Catalog:
@@ -111,12 +133,73 @@ class LaterBackups:
         return sorted(found, key=lambda each: (each.facts.end_ts, each.name))
 
     def cross_check(self, keys: KeySet) -> CrossCheck:
-        """Return how far the checked ones of `keys` have been checked."""
-        own = [each for each in self._positions if each.keys & keys] or self._positions
-        last = min(own, key=lambda each: each.through, default=self._start(NO_KEYS))
-        if last.through < self._log.end_ts:
-            return CrossCheck(unchecked_after=last.through)
-        return CrossCheck(self._name(last))
+        """Return how far the checked ones of `keys` are proven."""
+        own = self._positions_of(keys)
+        last = min(own, key=lambda each: each.through)
+        name = self._name(last) if last.through >= self._log.end_ts else ""
+        proven, differing = min(each.proven for each in own), self._differing()
+        if any(each.keys & differing for each in own):
+            return CrossCheck(unchecked_after=proven)
+        if any(next(self._written_again(each), None) for each in own):
+            return CrossCheck(unchecked_after=proven, partly=name)
+        return CrossCheck(name) if name else CrossCheck(unchecked_after=last.through)
+
+    def compared_through(self, keys: KeySet) -> int:
+        """Return the time up to which the checked ones of `keys` have been compared."""
+        return min(self._log.end_ts, *(each.through for each in self._positions_of(keys)))
+
+    def _positions_of(self, keys: KeySet) -> list[_Position]:
+        own = [replace(e, keys=both) for e in self._positions if (both := e.keys & keys)]
+        return own or self._positions or [self._start(NO_KEYS)]
+
+    def exposed(self, keys: KeySet) -> dict[int, KeySet]:
+        """Return the checked `keys` that a loss can affect, by the time after which it can.
+
+        Without a backup after that time, no loss can be proven, so such keys are left out.
+        """
+        newest = self.backups[-1].facts.end_ts if self.backups else 0
+        found: dict[int, list[KeyRange]] = defaultdict(list)
+        for each in self._positions:
+            if each.proven < min(self._log.end_ts, newest or 0):
+                found[each.proven] += (each.keys & keys).ranges
+        return {ts: KeySet.of(own) for ts, own in found.items() if own}
+
+    def written_again(self, keys: KeySet) -> KeySet:
+        """Return those of `keys` that may have been written again before the backup that has them.
+
+        Only the log's metadata is read, so a write counts for a whole key range.
+        """
+        own = (replace(each, keys=each.keys & keys) for each in self._positions)
+        return KeySet.of(one for each in own for one in self._written_again(each))
+
+    def _written_again(self, position: _Position) -> Iterator[KeyRange]:
+        if position.backup is not None:
+            times = self.first_ts, position.backup.facts.end_ts or 0
+            yield from (e for e in position.keys.ranges if self._log.log.has_parts(*times, e, 1))
+
+    def unread(self, keys: KeySet) -> Iterator[tuple[str, KeySet]]:
+        """Yield each unreadable backup with those of `keys` that no other one has checked."""
+        for backup in (each for each in self.backups if each.name in self._unread):
+            needed = min(self._log.end_ts, backup.facts.end_ts or 0)
+            behind = KeySet.of(
+                r for e in self._positions if e.through < needed for r in e.keys.ranges
+            )
+            if own := self._unread[backup.name] & keys & behind:
+                yield backup.name, own
+
+    def survey(self, keys: KeySet, passes: RangePasses | None) -> list[Mismatch]:
+        """Return the differences in `keys`, which the command does not read, if that costs little.
+
+        Only the backups up to the first whole one after the time that is read are used.
+        """
+        ends = (each.facts.end_ts or 0 for each in self.backups if _has_all_tables(each))
+        needed = (each.backup.facts.end_ts or 0 for each in self._positions if each.backup)
+        until = max([next((ts for ts in ends if ts >= self._log.end_ts), MAX_TS), *needed])
+        other = copy(self)  # It shares the open backups and the records.
+        other._clear_results()
+        other.backups = [each for each in self.backups if (each.facts.end_ts or 0) <= until]
+        other.check(keys, passes, is_unread=True)
+        return [each for own in other.mismatches.values() for each in own]
 
     def tables(self, mismatches: Iterable[Mismatch]) -> Iterator[TableInfo]:
         """Yield the later backups' definitions of the tables that `mismatches` concern."""
@@ -157,24 +240,30 @@ class LaterBackups:
                     hinted |= step.checked if end_ts >= at else NO_KEYS
                 elif step.checked:
                     rest -= step.checked
-                    moved = _Position(step.checked, step.through, backup)
+                    proven = step.through if end_ts <= self.first_ts else position.proven
+                    moved = _Position(step.checked, step.through, proven, backup)
                     (self._positions if step.through >= at else pending).append(moved)
                 if step.absent and end_ts >= at and _has_all_tables(backup):
                     rest -= step.absent  # They are dropped, so no later backup has them either.
-                    self._positions.append(_Position(step.absent, position.through))
+                    self._positions.append(
+                        _Position(step.absent, position.through, position.proven)
+                    )
                 if rest:
-                    pending.append(_Position(rest, position.through, position.backup))
+                    pending.append(replace(position, keys=rest))
         self._positions += [] if is_unread else pending
         reached = (e for e in self._positions[finished:] if e.backup and e.through >= at)
         passed = KeySet.of(keys for each in reached for keys in each.keys.ranges)
         # A table has no data between its rows and its indexes.
         ids = ids_in(passed) - {0}
         self.passed |= passed | (keys_of_ids(ids) - parts_of(ids))
+        self.passed -= self._differing()
+
+    def _differing(self) -> KeySet:
         found = (each for own in self.mismatches.values() for each in own)
-        self.passed -= KeySet.of(keys for each in found for keys in each.keys.ranges)
+        return KeySet.of(keys for each in found for keys in each.keys.ranges)
 
     def _start(self, keys: KeySet) -> _Position:
-        return _Position(keys, self._base.end_ts)
+        return _Position(keys, self._base.end_ts, self._base.end_ts)
 
     def _name(self, position: _Position) -> str:
         return self._base.backups[-1] if position.backup is None else position.backup.name
@@ -216,6 +305,8 @@ class LaterBackups:
         except (CorruptionError, DeniedError, ReadError, UsageError) as e:
             self._fail(later, e)
             new, unread = _Step(through=known.through), rest
+        if later.name in self._unreadable:
+            self._unread[later.name] |= unread - too_large
         found = [*known.differences, *new.differences]
         # A difference stands until a comparison has disproved it.
         if unread and earlier is not None:

@@ -100,6 +100,16 @@ class SignFinder:
             return None
         return self._general or _first(partial(self._unfinished_values, keys - META_KEYS))
 
+    def first_of_lost_records(self, keys: KeySet) -> LossSign | None:
+        """Return a sign as `first` does, but only one that no outage or failed restore leaves."""
+        if self._after >= self._at:
+            return None
+        return self._skipped_version or _first(partial(self._unfinished_values, keys - META_KEYS))
+
+    @cached_property
+    def _skipped_version(self) -> LossSign | None:
+        return _first(self._skipped_versions)
+
     @cached_property
     def _general(self) -> LossSign | None:
         searches: tuple[Callable[[], Iterator[LossSign]], ...] = (

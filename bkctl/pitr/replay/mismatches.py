@@ -52,6 +52,13 @@ class Mismatch(Struct, frozen=True):
         extra_ts = 0 if any(each.overwrites for each in loads) else own.extra_ts
         return min(filter(None, (own.lost_ts, extra_ts)), default=MAX_TS)
 
+    def may_span(self, after_ts: int, through_ts: int) -> bool:
+        """Return whether the loss may begin by `through_ts`, and end after `after_ts`."""
+        own = self.difference
+        if own.is_undated or (own.extra_ts and own.extra_ts <= through_ts):
+            return True
+        return 0 < own.lost_ts <= through_ts and own.last_ts > after_ts
+
     def evidence(self, at: int) -> str:
         """Say what differs, and what to read instead of the time `at`."""
         own, noun = self.difference, "rows" if self.is_of_rows else "keys"

@@ -35,7 +35,7 @@ def test_a_read_states_after_which_time_nothing_checked_the_log(tmp_path, comman
 
 def test_a_read_names_the_backup_that_checked_it(tmp_path):
     scene, rows = Scene(tmp_path), {1: 2, 2: 2}
-    scene.backup("later", 90, {FULL: rows, PLAIN: rows})
+    scene.backup("later", 90, {FULL: rows | {50: 12}, PLAIN: rows})
     source = "--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS), "--at", 50
     done = bkctl("get", row_key(PLAIN, 1).hex(), *source, "--json")
     assert (done.code, "checked against backup later" in done.stderr) == (0, True), done.stderr

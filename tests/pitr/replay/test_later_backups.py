@@ -24,20 +24,21 @@ from bkctl.storage.base import DeniedError
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.ingest_record import IngestRecord
-from bkctl.tidb.tablecodec import TablePart
+from bkctl.tidb.tablecodec import TablePart, string_key
 from bkctl.user_data import unmarked
 from bkctl.verdict.decision import Use, Verdict
 from bkctl.verdict.kinds import Level
 from tests.support.br.archives import BrArchive, schema
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key, table_info
-from tests.support.console import bkctl
+from tests.support.console import Outcome, bkctl
 from tests.support.handmade_backups import put
 from tests.support.pitr.scenes import allowing_gaps
 
 ONE, TWO, INDEXED = 5, 6, 7
 NAMES = {ONE: "one", TWO: "two", INDEXED: "indexed"}
 OLD = {1: 2, 2: 2}
+SPREAD = "may also lack changes"
 ENTRY = TablePart(INDEXED, 1).prefix + b"entry"
 
 
@@ -93,6 +94,9 @@ class Repository:
         storage = LocalStorage(self.path)
         subject = read_catalog(storage).chains.look_up(name).subject
         CheckRecords(storage).update(subject, [OpenFinding(kind, "found")])
+
+    def get(self, table_id: int, at: int) -> Outcome:
+        return bkctl("get", row_key(table_id, 1).hex(), *self.source, "--at", at, "--json")
 
     @property
     def records(self) -> list[Path]:
@@ -200,9 +204,10 @@ def test_a_read_and_verify_reach_one_conclusion(repo, rows, names, finding, refu
     def read() -> tuple[list[int], list[int]]:
         replay = repo.read(40)
         assert replay.warnings == ()
+        suspicions = (e for e in repo.notices if e.level is Level.SUSPECTED)
         gaps, doubts = (
             [id for id in (3, ONE, TWO, INDEXED, 9) if any(row_key(id, 1) in e.keys for e in own)]
-            for own in (replay.gaps, [e for e in repo.notices if e.level is Level.SUSPECTED])
+            for own in (replay.gaps, [e for e in suspicions if SPREAD not in str(e)])
         )
         return gaps, doubts
 
@@ -248,6 +253,9 @@ def test_a_corrupt_backup_refuses_only_with_an_earlier_finding(repo):
     replay = repo.read(40)
     assert (replay.gaps, replay.cross_check) == ((), CrossCheck(unchecked_after=10))
     assert ["cannot check the log against" in each for each in replay.warnings] == [True]
+    done = repo.get(ONE, 40)
+    assert (done.code, done.document["log_check"]["backup"]) == (8, None)
+    assert [each.level for each in repo.notices] == [Level.LEFT_OUT]
     repo.add_finding("later", FindingKind.LOG)
     assert "`one`" in repo.gaps(40)
 
@@ -302,7 +310,8 @@ def test_a_reader_that_cannot_record_does_not_warn(repo, monkeypatch):
     assert (replay.warnings, replay.cross_check) == ((), CrossCheck("later"))
 
 
-def test_a_read_of_one_row_compares_only_that_row(repo):
+def test_a_read_of_one_row_of_a_large_table_compares_only_that_row(repo, monkeypatch):
+    monkeypatch.setattr(later_backups, "_MOST_UNREAD_BYTES", 0)
     repo.backup("later", 60, {ONE: {1: 2}, TWO: OLD})
     for handle, differs in ((1, False), (2, True)):
         keys = KeyRange(row_key(ONE, handle), row_key(ONE, handle) + b"\0")
@@ -311,12 +320,11 @@ def test_a_read_of_one_row_compares_only_that_row(repo):
         with log_history(LocalStorage(repo.path), log, 20, 40) as history:
             history.expect([keys])
             assert is_refused(history, ONE) == differs
-    assert repo.records == []
 
 
 def test_a_large_table_that_an_undo_does_not_read_is_checked_only_by_a_record(repo, monkeypatch):
     repo.backup("later", 60, {ONE: {1: 2}, TWO: dict.fromkeys(range(1, 500), 2)})
-    smallest = min(each.stat().st_size for each in (repo.path / "later").rglob("*.sst"))
+    smallest = max(each.stat().st_size for each in (repo.path / "base").rglob("*.sst"))
     monkeypatch.setattr(later_backups, "_MOST_UNREAD_BYTES", smallest)
 
     def refused(*read: int) -> list[bool]:
@@ -344,6 +352,97 @@ def test_an_undo_doubts_a_large_table_until_it_has_been_compared(repo, monkeypat
         exit_code(TWO, Use.OVERWRITE)
     assert bkctl("verify", *repo.source).code == 0
     assert exit_code(TWO, Use.OVERWRITE) == 0
+
+
+def empty_table_one(repo: Repository, other: dict[int, int], **more) -> None:
+    """Delete all rows of ONE at 50, and take a backup in which TWO has the rows `other`."""
+    repo.log.flush()
+    for handle in OLD:
+        repo.log.delete(row_key(ONE, handle), 49, 50)
+    repo.backup("later", 60, {TWO: other}, **more)
+
+
+@pytest.mark.usefixtures("one_process")
+class TestAccident:
+    def test_a_backup_proves_only_the_rows_that_were_not_written_again(self, repo):
+        empty_table_one(repo, OLD)
+        done = repo.get(ONE, 40)
+        check = done.document["log_check"]
+        assert (done.code, check["backup"], check["partly"]) == (0, None, "later")
+        assert int(check["unchecked_after_ts"]) == 10
+        assert "warning" not in done.stderr
+        assert "later confirms only the rows that were not written again" in done.stderr
+        assert repo.get(TWO, 40).document["log_check"]["backup"] == "later"
+        assert repo.read(50).cross_check == CrossCheck("later")
+
+    @pytest.mark.parametrize("is_verified", [False, True])
+    @pytest.mark.parametrize(
+        ("other", "more"),
+        [
+            pytest.param({1: 2, 2: 30}, {}, id="commit"),
+            pytest.param({1: 2, 2: 45}, {}, id="commit after the read"),
+            pytest.param({1: 2}, {}, id="delete"),
+            pytest.param(OLD, {"entry_ts": 30}, id="index entry"),
+            pytest.param(OLD, {"names": NAMES | {TWO: "renamed"}}, id="DDL"),
+        ],
+    )
+    def test_a_loss_in_another_table_is_a_suspicion(self, repo, other, more, is_verified):
+        empty_table_one(repo, other, **more)
+        if is_verified:
+            assert bkctl("verify", *repo.source).code == 5
+        done = repo.get(ONE, 40)
+        assert (done.code, SPREAD in done.stderr) == (8, True)
+        assert "confirms" not in done.stderr
+        assert done.document["log_check"]["backup"] is None
+
+    def test_an_undo_refuses_to_apply_such_a_table(self, repo):
+        empty_table_one(repo, {1: 2, 2: 30})
+        log, verdict = open_log(LocalStorage(repo.log.finish(100))), Verdict(use=Use.OVERWRITE)
+        with log_history(LocalStorage(repo.path), log, 40, None, verdict=verdict) as history:
+            history.expect([KeyRange(TablePart(ONE).prefix, TablePart(ONE).end)])
+            with pytest.raises(UsageError, match=SPREAD):
+                history.unobserved(ONE)
+
+    @pytest.mark.parametrize(("lost_ts", "code"), [(30, 0), (45, 8)])
+    def test_an_unwritten_table_is_proven_unless_the_loss_follows(self, repo, lost_ts, code):
+        repo.backup("later", 60, {ONE: OLD, TWO: {1: 2, 2: lost_ts}})
+        done = repo.get(ONE, 40)
+        assert (done.code, done.document["log_check"]["backup"]) == (
+            code,
+            None if code else "later",
+        )
+
+    @pytest.mark.parametrize("ts", [4, 30], ids=["back-dated", "recorded"])
+    def test_an_import_into_another_table_is_no_loss(self, repo, ts):
+        if ts > 10:
+            record = IngestRecord(ts, (TWO,))
+            repo.log.put(record.key, record.value, 31, 32)
+        empty_table_one(repo, OLD | {3: ts})
+        done = repo.get(ONE, 40)
+        assert (done.code, "warning" in done.stderr) == (0, False)
+
+    def test_a_large_table_shows_a_loss_only_by_a_record(self, repo, monkeypatch):
+        monkeypatch.setattr(later_backups, "_MOST_UNREAD_BYTES", 0)
+        empty_table_one(repo, {})  # It is large only in the base.
+        done = repo.get(ONE, 40)
+        assert (done.code, done.document["log_check"]["backup"]) == (0, None)
+        assert bkctl("verify", *repo.source).code == 5
+        assert repo.get(ONE, 40).code == 8
+
+    def test_an_accident_clears_no_sign_of_lost_records(self, repo):
+        for ts, version in ((20, b"7"), (30, b"9")):
+            repo.log.put(string_key(b"SchemaVersionKey"), version, ts - 1, ts)
+        empty_table_one(repo, OLD)
+        done = repo.get(ONE, 40)
+        assert (done.code, "schema version goes from 7 to 9" in done.stderr) == (8, True)
+        assert repo.get(TWO, 40).code == 0
+
+    def test_the_next_backup_stands_in_for_a_corrupt_one(self, repo):
+        for name, ts in (("later", 60), ("next", 80)):
+            repo.backup(name, ts, INTACT)
+        repo.corrupt("later")
+        done = repo.get(ONE, 40)
+        assert (done.code, done.document["log_check"]["backup"]) == (0, "next")
 
 
 def test_a_recorded_gap_is_found_from_the_directory_of_the_base(repo):

@@ -60,11 +60,11 @@ def replay(scene: Scene, verdict: Verdict, **more):
 def test_a_proven_loss_is_refused_with_a_command_that_gets_the_rows(scene):
     lose_delete(scene)
     restore = "restore", *source(scene), "--at", 40, "--to"
-    assert bkctl(*restore, scene.folder / "a", "--filter", "shop.full").code == 0
+    assert bkctl(*restore, scene.folder / "a", "--filter", "shop.full").code == 8
     outcome = follow(bkctl(*restore, scene.folder / "b"), 2)
     assert "uncertain" in outcome.stdout + outcome.stderr
     changes = "changes", *source(scene), "--start-ts", 15, "--end-ts", 40, "--filter"
-    assert bkctl(*changes, "shop.full").code == 0
+    assert bkctl(*changes, "shop.full").code == 8
     assert "1 inserted" in follow(bkctl(*changes, "shop.plain"), 2).stdout
 
 
