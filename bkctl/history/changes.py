@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError, UsageError
+from bkctl.history.imports import note_imports
 from bkctl.history.model import History, KeyHistory, SearchesAhead
 from bkctl.history.schemas import Definition, PhysicalTable
 from bkctl.history.sources.omissions import Omissions
@@ -75,6 +76,7 @@ def select_tables(
     infos = (each.info for table in tables for each in table.definitions)
     found = set(map(id, table_selection.select_tables(infos, wanted, when=" in this time range")))
     selected = [table for table in tables if any(id(e.info) in found for e in table.definitions)]
+    omissions.tell(note_imports(history, selected))
     readable = []
     for table in selected:
         broken = [each.info for each in table.definitions if each.info.problem]

@@ -97,6 +97,17 @@ class HasGaps(Protocol):
 
 
 @runtime_checkable
+class HasSnapshots(Protocol):
+    """A history that can also read the unchanged rows of a small table."""
+
+    def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the pairs of `[start, end)` at `ts`, which is the history's start or end.
+
+        Keys that a backup's filter has excluded are absent.
+        """
+
+
+@runtime_checkable
 class Audits(Protocol):
     """A history that reads all commits since its base backup to find signs of ingested rows."""
 

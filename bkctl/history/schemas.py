@@ -58,6 +58,7 @@ class PhysicalTable(Struct):
     `until` is the time at which the ID went out of use, or None if it is in use at the end.
     If `restore --tidb` or br has filled the table in the history's time range, the commits up to
     `loaded_until` are the restore's, and the rows lack their history before `backup_ts`.
+    `import_at_start` and `import_at_end` are the jobs that `note_imports` has found loading it.
     """
 
     id: int
@@ -65,16 +66,20 @@ class PhysicalTable(Struct):
     until: int | None = None
     loaded_until: int = 0
     backup_ts: int = 0
+    import_at_start: str = ""
+    import_at_end: str = ""
 
     @property
     def loader(self) -> str:
-        """What is still loading the table at the end, according to its mode, or else ""."""
-        return read_loader(self.definitions[-1].info.stored)
+        """What is still loading the table at the end, or else ""."""
+        return self.import_at_end or self.definitions[-1].info.loader
 
     def describe_restore(self) -> str:
-        """Return a message if the table was restored in the time range, or else ""."""
+        """Return a message if the table was loaded or restored in the time range, or else ""."""
         if self.loader or self.loaded_until == MAX_TS:
             return f"{self.loader or 'bkctl restore'} had not finished loading it"
+        if self.import_at_start:
+            return f"{self.import_at_start} was still loading it at the start of the time range"
         if not self.loaded_until:
             return ""
         return (

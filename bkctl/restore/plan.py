@@ -40,7 +40,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS
 from bkctl.verdict.decision import Verdict, way_out
 from bkctl.verdict.kinds import Flag
-from bkctl.verdict.notice import Message
+from bkctl.verdict.notice import Message, Notice
 from bkctl.verify.files.chain import load_checked_chain
 from bkctl.verify.files.file import DEFAULT, WRITE, Finding
 
@@ -198,7 +198,7 @@ def make_restore_plan(
     if salvage_dir is not None and not any(is_in_metadata(each) for each in findings):
         salvage = ChainSalvage(ChainReader(loaded, request.backup.cipher), salvage_dir)
         findings, file_findings = [], findings
-    unfinished: list[str] = []
+    unfinished: list[Notice] = []
     optional = ALL_KEYS
     if request.tables is not None and not findings:
         selected, optional, unfinished, lost = _select_tables(storage, request, loaded, salvage)
@@ -207,6 +207,8 @@ def make_restore_plan(
         read = requested if request.tables is None else requested | SCHEMA_KEYS
         request.backup.gate.admit(request.backup.storage, loaded, read, catalog)
         request.backup.gate.note_missing_writes(loaded, requested)
+        reader = ChainReader(loaded, request.backup.cipher)
+        request.backup.gate.verdict.admit([*reader.imports(requested), *unfinished], requested)
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):
@@ -247,7 +249,7 @@ def make_restore_plan(
         holes,
         (coverage.uncovered & requested) - (coverage.excluded & optional),
         chain[-1].facts.window if chain[-1].facts.scope.has_key_limits else None,
-        warnings=(*warnings, *unfinished),
+        warnings=warnings,
         lost=tuple(lost),
         damage=() if salvage is None else tuple(salvage.warnings),
         requested=requested,
@@ -259,7 +261,7 @@ def make_restore_plan(
 
 def _select_tables(
     storage: Storage, request: RestoreRequest, loaded: LoadedChain, salvage: ChainSalvage | None
-) -> tuple[KeySet, KeySet, list[str], list[Loss]]:
+) -> tuple[KeySet, KeySet, list[Notice], list[Loss]]:
     """Return the results of `_keys_of_tables`, and the meta keys that are lost."""
     reader, lost = (None, []) if salvage is None else salvage.schema_reader()
     if reader is not None and lost and not reader.tables():
@@ -302,8 +304,8 @@ def is_in_metadata(finding: Finding) -> bool:
 
 def _keys_of_tables(
     storage: Storage, request: RestoreRequest, chain: LoadedChain
-) -> tuple[KeySet, KeySet, list[str]]:
-    """Return the keys of the tables that `--filter` selects, those of TiDB's own, and warnings.
+) -> tuple[KeySet, KeySet, list[Notice]]:
+    """Return the keys of the tables that `--filter` selects, those of TiDB's own, and notices.
 
     Tables are matched by the names that they have in the newest backup of the chain.
     """
@@ -328,7 +330,7 @@ def _keys_of_tables(
         )
     keys = keys_of_tables(tables, request.tables, (each.name for each in schemas.databases))
     system = keys_of_ids(n for e in tables if e.database.is_system for n in e.physical_ids)
-    unfinished = [e.unfinished for e in tables if e.unfinished]
+    unfinished = [notice for each in tables if (notice := each.unfinished)]
     return keys, system, unfinished
 
 

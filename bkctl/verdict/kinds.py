@@ -125,6 +125,19 @@ class Kind(Enum):
         Level.LEFT_OUT, "incomplete", "{missing}; use another backup if you have one"
     )
 
+    # Tables that br or IMPORT INTO was loading.
+    UNFINISHED_LOAD = Rule(
+        Level.SUSPECTED,
+        "note",
+        "table {table:private}: {loader} had not finished loading it, so it may lack rows",
+    )
+    UNKNOWN_IMPORTS = Rule(
+        Level.WARNING,
+        "note",
+        "cannot read mysql.tidb_import_jobs, so it is unknown whether IMPORT INTO was still "
+        "loading a table",
+    )
+
     # Authentication.
     NOT_ADOPTED = Rule(
         Level.SUSPECTED,

@@ -61,6 +61,10 @@ def healthy(scene: Scene) -> None:
     scene.backups()
 
 
+def unfinished_import(scene: Scene) -> None:
+    scene.backups()  # The scene has the job.
+
+
 def wrong_data(scene: Scene) -> None:
     _record(scene, OpenFinding(FindingKind.STORE, "a key differs"))
 

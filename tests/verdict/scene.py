@@ -24,19 +24,40 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.history.accidents import follow
 from tests.tidb.living import LivingTidb
-from tests.tidb.made import number, row_key, row_v2
+from tests.tidb.made import column, number, row_key, row_v2
 from tests.tidb.stores import opened
 
 BEFORE = {1: "old", 2: "old", 11: "old"}
 AFTER = {1: "new", 2: "old", 11: "new"}
 _FINISHED = 0, 7, 8
 TABLE = "--filter", "shop.t"
+JOB_COLUMNS = [
+    column(1, "id", 515, 8),
+    column(2, "table_name"),
+    column(3, "table_id", 0, 8),
+    column(4, "status"),
+]
+
+
+def job_row(table_id: int, status: bytes, name: bytes = b"former_name") -> bytes:
+    """Return a row of mysql.tidb_import_jobs."""
+    return row_v2({2: name, 3: table_id.to_bytes(8, "little"), 4: status})
 
 
 class Scene:
-    """The store, and in `source` the options with which the readers read its data."""
+    """The store, and in `source` the options with which the readers read its data.
 
-    def __init__(self, folder: Path, monkeypatch, *, has_gap: bool = False) -> None:
+    `import_statuses` are those of a job that imports into the table, at `before` and at `after`.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        monkeypatch,
+        *,
+        has_gap: bool = False,
+        import_statuses: tuple[bytes, ...] = (),
+    ) -> None:
         self.folder, self.monkeypatch = folder, monkeypatch
         self.store, self.repo = folder / "store", folder / "repo"
         store, tidb = opened(self.store)
@@ -48,11 +69,24 @@ class Scene:
             store.set_regions(regions[::2] if has_gap else regions)
             for handle in BEFORE:
                 tidb.insert(self.model["id"], handle, b"old")
+            if import_statuses:
+                tidb.insert(
+                    tidb.create_table("shop", "other", cache_table_status=0)["id"],
+                    1,
+                    b"other table's row",
+                )
+                self.job_table = tidb.create_table("mysql", "tidb_import_jobs", cols=JOB_COLUMNS)
+                tidb.create_table("mysql", "tidb_global_task")
+                job = row_key(self.job_table["id"], number(1))
+                tidb.put(job, job_row(self.model["id"], import_statuses[0]))
             self.before = tidb.mark()
             self.txn = tidb.ts = self.before + 10
             for key in self.key(1), self.key(11):
                 store.must_prewrite_put(key, row_v2({2: b"new"}), self.key(1), self.txn)
                 store.must_commit(key, self.txn, self.txn + 1)
+            if len(set(import_statuses)) > 1:
+                tidb.ts += 10
+                tidb.put(job, job_row(self.model["id"], import_statuses[1]))
             self.after = tidb.mark()
         monkeypatch.chdir(folder)  # A way out can be an export into the working directory.
         self.source: tuple[object, ...] = "--storage", self.repo

@@ -36,6 +36,7 @@ class Row(NamedTuple):
     rows: Rows = AFTER
     others: dict[str, tuple[str, Rows] | None] = {}  # noqa: RUF012 - never changed
     has_gap: bool = False
+    import_statuses: tuple[bytes, ...] = ()
 
     def expected(self, reader: str) -> tuple[str, Rows] | None:
         code = self.codes[0 if reader in SHOWING else 2 if reader in OVERWRITING else 1]
@@ -88,6 +89,15 @@ ROWS = (
         | dict.fromkeys(("restore --to", "restore --pd"), ("8", FIRST_REGION)),
         has_gap=True,
     ),
+    Row(
+        faults.unfinished_import,
+        "UNFINISHED_LOAD CHANGES_UNSEEN",
+        ("8", "8", "2>8"),
+        others=MERGED
+        | dict.fromkeys(("undo", "undo --apply"), ("8", {}))
+        | {"restore --as-new": ("2>8", {})},
+        import_statuses=(b"running",),
+    ),
     Row(faults.not_adopted, "NOT_ADOPTED", SUSPECTED, others=ONLY_BY_NAME),
     Row(faults.planted_plaintext, "PLANTED_PLAINTEXT", FORGED, others=ONLY_BY_NAME),
     Row(faults.changed_since_adoption, "CHANGED_SINCE_ADOPTION", FORGED, others=ONLY_BY_NAME),
@@ -136,6 +146,7 @@ ELSEWHERE = {
     Kind.ROUTINE: ("verdict.test_decision", "test_a_routine_message_changes_nothing"),
     Kind.COPY_LACKS_FINDINGS: ("verdict.test_every_reader", "test_a_copy_that_lacks_findings"),
     Kind.UNKNOWN_DDL: ("verdict.test_every_reader", "test_undo_suspects_unreadable_schemas"),
+    Kind.UNKNOWN_IMPORTS: ("tidb.values.test_import_jobs", "test_corrupt_jobs_withhold_no_table"),
     Kind.STORES_WITHOUT_QUORUM: (
         "commands.history.test_notes",
         "test_store_without_a_quorum_sets_exit_code_7",
@@ -166,7 +177,14 @@ def met(monkeypatch) -> set[Kind]:
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.plant.__name__)
 def test_every_reader(row: Row, met, tmp_path, monkeypatch):
-    row.plant(scene := Scene(tmp_path / "scene", monkeypatch, has_gap=row.has_gap))
+    row.plant(
+        scene := Scene(
+            tmp_path / "scene",
+            monkeypatch,
+            has_gap=row.has_gap,
+            import_statuses=row.import_statuses,
+        )
+    )
     expected = {name: outcome for name in READERS if (outcome := row.expected(name))}
     found = {}
     for name in expected:

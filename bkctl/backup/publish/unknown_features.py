@@ -18,10 +18,11 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.base_chain import BaseChain
 from bkctl.storage.base import Storage
-from bkctl.tidb.schema.table_info_header import describe_loading, read_loader, read_name
+from bkctl.tidb.schema.table_info_header import read_loader, read_name
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, SCHEMAS, SCHEMAS_END
 from bkctl.user_data import private
-from bkctl.verdict.notice import Notify, routine
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice, Notify, routine
 
 _PD_SECONDS = 5.0
 
@@ -74,7 +75,8 @@ def _unknown_tables(pairs: Iterable[tuple[bytes, bytes]], notify: Notify) -> Ite
         if b"Table:" in key:
             if loader := read_loader(value):
                 loading += 1
-                first = first or describe_loading(ascii(read_name(value)), loader)
+                values = {"table": ascii(read_name(value)), "loader": loader}
+                first = first or str(Notice(Kind.UNFINISHED_LOAD, values))
             from bkctl.tidb.values.supported_features import unknown_features
 
             with suppress(ValueError):  # It is corrupt, or the key is not TiDB's.

@@ -141,7 +141,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
             if is_from_stores
             else open_chain_contents(options, request, destination, stop)
         ) as contents:
-            current_verdict().admit(contents.gaps)
+            current_verdict().admit([*contents.gaps, *contents.loads])
             replay_seconds = time.monotonic() - opened_at if options.log_backup.log_url else 0.0
             report = _write(options, request, contents, destination, executor, hosts, stop)
             report = replace(report, seconds=round(report.seconds + replay_seconds, 3))

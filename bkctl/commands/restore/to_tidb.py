@@ -115,8 +115,7 @@ def into_tidb(
     ttl_file = None if dry_run else _save_ttl_statements(result)
     document = _document(request, result, dry_run=dry_run)
     document["ttl_file"] = ttl_file and str(ttl_file)
-    warnings = [each for each in result.plan.warnings if each not in result.problems]
-    warn_of_skipped(warnings)
+    warn_of_skipped(result.plan.warnings)
     record_restore_result(document, result.plan, result.findings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")
@@ -127,7 +126,7 @@ def into_tidb(
         _print(page, request, result, dry_run=dry_run)
         _print_ttl(page, result, ttl_file)
     for message in (*result.problems, *result.notes):
-        log.tell(message, "note")
+        log.tell_once(message, "note")
     for message in filter(None, (each.warning for each in result.orphans)):
         log.warning("orphans", message)
     for message in result.warnings:

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import CorruptionError, StorageError, UsageError
+from bkctl.keys import ALL_KEYS
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.source.model.context import RunContext
@@ -49,6 +51,7 @@ def with_row_check(
             context = RunContext(executor, listener, lambda: False, hosts=hosts)
             jobs = context.workers.jobs_in(0)
             report = check_chain(spec, reader, context, jobs, work_dir)
+            current_verdict().admit(reader.imports(ALL_KEYS))
     except (CorruptionError, StorageError, UsageError) as e:
         return replace(found, errors=(f"cannot check the rows: {e}",))
     if report.shortfall:

@@ -6,11 +6,13 @@ from collections.abc import Callable
 from functools import partial
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in, tables_named_in
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, Document, SchemaReader, TableInfo
 from bkctl.tidb.table_filter import TableFilter
+from bkctl.tidb.values.import_jobs import ONLY_JOB_TABLE, Loaders, find_job_table, with_loaders
 
 
 def _as_stored(table: TableInfo) -> Document:
@@ -25,7 +27,7 @@ class Schemas(Struct, frozen=True):
 
     `policies` has the JSON definition of each placement policy. `document_of` is a function that
     returns a table's definition as parsed JSON, including the next values of its ID counters, such
-    as AUTO_INCREMENT.
+    as AUTO_INCREMENT. `job_table` is mysql.tidb_import_jobs, whether or not it is selected.
 
     The other fields are for a rescue:
     - `notes`: warnings about where the schemas come from, or why there are none.
@@ -43,6 +45,11 @@ class Schemas(Struct, frozen=True):
     loss: str = ""
     is_locked: bool = False
     may_lack_tables: bool = False
+    job_table: TableInfo | None = None
+
+    def with_loaders(self, loaders: Loaders) -> Schemas:
+        """Return the same schemas, in which each table has the job that is loading it."""
+        return replace(self, tables=tuple(with_loaders(self.tables, loaders)))
 
 
 class BorrowedSchemas(Struct, frozen=True):
@@ -64,7 +71,12 @@ def read_schemas(schemas: SchemaReader, wanted: TableFilter | None = None) -> Sc
     schemas.read_counters(tables)
     policies, has_tables = tuple(schemas.policies()), bool(tables) or any(every())
     return Schemas(
-        schemas.databases, tables, policies, schemas.table_info_with_counters, has_tables
+        schemas.databases,
+        tables,
+        policies,
+        schemas.table_info_with_counters,
+        has_tables,
+        job_table=find_job_table(every(ONLY_JOB_TABLE)),
     )
 
 
@@ -81,4 +93,10 @@ def schemas_at_end(chain: ChainReader, wanted: TableFilter | None = None) -> Sch
     tables = tuple(chain.tables(wanted))
     policies = () if meta.tables is None else meta.tables.policies
     has_tables = bool(tables) or any(tables_named_in(newest))
-    return Schemas(tuple(databases_named_in(newest)), tables, policies, has_tables=has_tables)
+    return Schemas(
+        tuple(databases_named_in(newest)),
+        tables,
+        policies,
+        has_tables=has_tables,
+        job_table=find_job_table(tables),
+    )

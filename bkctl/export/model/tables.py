@@ -243,7 +243,12 @@ def _exported(
     if info.document.get("cache_table_status"):
         model = replace(model, cache_table_status=1)
     return ExportedTable(
-        *name, model, ids, notes=tuple(notes), unfinished=info.unfinished, remarks=remarks
+        *name,
+        model,
+        ids,
+        notes=tuple(notes),
+        unfinished=str(info.unfinished or ""),
+        remarks=remarks,
     )
 
 

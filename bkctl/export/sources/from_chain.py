@@ -59,6 +59,7 @@ class ChainContents(Contents):
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
         read_own = Schemas if is_raw else partial(schemas_at_end, schema_reader, request.tables)
         schemas = choose_schemas(request, read_own, meta.cluster_id, reader.end_ts)
+        schemas = schemas.with_loaders(reader.loaders)
         is_own = not is_raw and request.borrowed is None
         # Without a filter of its own, an export has the tables that the backup's filter selected.
         self._excluded = reader.coverage.excluded if is_own and request.tables is None else NO_KEYS

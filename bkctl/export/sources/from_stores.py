@@ -44,6 +44,7 @@ from bkctl.source.planning_steps import (
 )
 from bkctl.source.recovery_point import with_store_states
 from bkctl.source.results import RunResult
+from bkctl.source.store_imports import loaders_in_stores
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader
@@ -91,6 +92,8 @@ class StoreContents(Contents):
         stores, peek = source.stores, partial(source.schemas, found, scope.end_ts)
         read_own = partial(_read_schemas, peek, stores, scope, export.tables)
         schemas = choose_schemas(export, read_own, stores.ident.cluster_id, scope.end_ts)
+        loaders = loaders_in_stores(source, found, scope.end_ts, schemas.job_table)
+        schemas = schemas.with_loaders(loaders)
         if request.uncertain or any(_damaged_schemas(found.regions, stores, scope)):
             schemas = replace(schemas, may_lack_tables=not scope.is_raw)
         self.tables, self.databases = tables_to_export(

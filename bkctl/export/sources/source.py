@@ -47,6 +47,12 @@ class Contents:
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
 
+    @property
+    def loads(self) -> list[Notice]:
+        """A notice for each selected table that was still being loaded."""
+        ids = {each.model.id for each in self.tables.tables if each.unfinished}
+        return [notice for e in self.schemas.tables if e.id in ids and (notice := e.unfinished)]
+
     def _check_gaps(self, gaps: Iterable[Notice], request: ExportRequest) -> None:
         """Keep the `gaps`, or raise their refusal. A preview of the source must not record them."""
         self.gaps = list(gaps)

@@ -240,6 +240,9 @@ class _NetHistory:
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._old.databases, iter(self._old.tables)
 
+    def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return (self._old if ts == self.start_ts else self._new).chain.pairs(start, end)
+
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         wanted = KeySet.of([KeyRange(start, end)]) - self._dropped
         is_rebuilt = any(side.databases and not side.has_meta_keys for side in self._sides)

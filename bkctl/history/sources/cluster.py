@@ -83,6 +83,10 @@ class ClusterHistory:
 
         return reader.databases, tables()
 
+    def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self._locks.clear(start, end)
+        return visible_pairs(self._records(start, end), ts)
+
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         if self._is_read_whole(start, end):
             self._locks.clear(start, end)

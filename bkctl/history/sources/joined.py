@@ -9,6 +9,7 @@ from bkctl.history.model import (
     Audits,
     FindsTransactions,
     HasGaps,
+    HasSnapshots,
     History,
     KeyHistory,
     OmitsLocks,
@@ -38,6 +39,10 @@ class JoinedHistory:
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._earlier.schemas(needed)
+
+    def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        part = self._earlier if ts == self.start_ts else self._later
+        return part.pairs_at(ts, start, end) if isinstance(part, HasSnapshots) else iter(())
 
     def unobserved(self, physical_id: int) -> str:
         return self._earlier.unobserved(physical_id) if isinstance(self._earlier, HasGaps) else ""

@@ -42,6 +42,10 @@ class Omissions:
             raise error.advising(way_out(option))
         self.add(Loss(each, reason or str(error)) for each in keys.ranges)
 
+    def tell(self, notices: Iterable[Notice]) -> None:
+        """Bring `notices` about the source to the verdict."""
+        self._verdict.admit(notices)
+
     @property
     def losses(self) -> list[Loss]:
         """The key ranges that have been found so far, in order."""

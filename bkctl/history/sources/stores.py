@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from bkctl.clients.settled_tso import take_settled_tso
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.tso import IN_FLIGHT, format_ts, is_in_future, parse_timestamp
-from bkctl.errors import BkctlError, KeyIsLockedError, StorageError, UsageError
+from bkctl.errors import BkctlError, KeyIsLockedError, SourceError, StorageError, UsageError
 from bkctl.history.model import KeyHistory, Schemas, Version
 from bkctl.history.sources.history_files import HistoryWriter, read_histories
 from bkctl.history.sources.omissions import Omissions
@@ -31,6 +31,7 @@ from bkctl.history.sources.store_snapshots import StoreSnapshots, Unreadable, ra
 from bkctl.history.sources.time_range import limit_end
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.schemas import overlaid
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.phases import phase
@@ -211,12 +212,20 @@ class StoreHistory:
 
     @phase("reading the table definitions")
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
-        def pairs(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-            found = self._read(KeyRange(start, end), takes_all=True)
-            return ((each.key, each.before) for each in found if each.before)
-
-        reader = SchemaReader(pairs)
+        reader = SchemaReader(self._pairs_at_start)
         return reader.databases, reader.all_tables(needed, keep_unreadable=True)
+
+    def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        keys = KeySet.of([KeyRange(start, end)])
+        if any(self._snapshots.missing(keys)):
+            raise SourceError(f"the stores lack the keys {keys}")
+        changed = () if ts == self.start_ts else self._read(keys.ranges[0], takes_all=False)
+        newest = {e.key: one.value for e in changed for one in e.versions if not one.is_lock}
+        return overlaid(self._pairs_at_start, newest)(start, end)
+
+    def _pairs_at_start(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        found = self._read(KeyRange(start, end), takes_all=True)
+        return ((each.key, each.before) for each in found if each.before)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         found = self._read(KeyRange(start, end), takes_all=False)

@@ -142,7 +142,8 @@ def survey(
         found.is_changed |= bool(definitions)
         if is_restored:
             found.obstacle = found.obstacle or describe_older_commits(restored_ts)
-        if lacks_history or (definitions and part.loader):
+        is_loading = part.loader or (part.import_at_start and not request.txns)
+        if lacks_history or (definitions and is_loading):
             found.obstacle = found.obstacle or part.describe_restore()
         found.obstacle = found.obstacle or _find_obstacle(
             history, part, request, definitions, live, is_copy=is_copy

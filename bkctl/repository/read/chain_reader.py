@@ -29,6 +29,7 @@ from bkctl.repository.backup_dir.misplaced_files import (
     describe_misplaced,
     find_misplaced_files,
 )
+from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import LATEST, META_NAME
@@ -57,13 +58,22 @@ from bkctl.repository.read.gate import ReadGate
 from bkctl.repository.read.lost_keys import Loss, losses_within
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain
-from bkctl.repository.read.table_key_ranges import tables_at_end
+from bkctl.repository.read.table_key_ranges import tables_at_end, tables_named_in
 from bkctl.repository.read.table_lookup import ChainTables
 from bkctl.storage.base import NotFoundError, Storage
-from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import SCHEMA_KEYS
-from bkctl.verdict.notice import Message
+from bkctl.tidb.tablecodec import SCHEMA_KEYS, TABLE
+from bkctl.tidb.values.import_jobs import (
+    ONLY_JOB_TABLE,
+    Loaders,
+    find_job_table,
+    job_keys,
+    read_loaders,
+    with_loaders,
+)
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -143,6 +153,56 @@ class ChainReader:
         gate.admit(spec, self.chain, keys, self.catalog)
         gate.note_choice(self.warnings)
         gate.note_missing_writes(self.chain, keys)
+        gate.verdict.admit(self.imports(keys), keys)
+
+    def imports(self, keys: KeySet) -> list[Notice]:
+        """Return a notice for each table with `keys` that IMPORT INTO was loading at the end."""
+        return self._imports[1] if keys.meets(KeyRange(TABLE, b"u")) else []
+
+    @property
+    def loaders(self) -> Loaders:
+        """The import jobs that had not ended, as far as the chain has them and they are intact."""
+        return self._imports[0]
+
+    @cached_property
+    def _imports(self) -> tuple[Loaders, list[Notice]]:
+        try:
+            job_table = find_job_table(self._definitions(ONLY_JOB_TABLE))
+        except (NotFoundError, CorruptionError):
+            return {}, []  # Whatever reads a table's definition reports that.
+        try:
+            loaders, is_whole = self._read_loaders(job_table)
+            needed = Needed(table=lambda database, table, stored: table.id in loaders)
+            tables = list(with_loaders(self._definitions(needed), loaders)) if loaders else []
+        except (NotFoundError, CorruptionError, UsageError):
+            # This must not withhold other tables. Their own reads report a wrong key.
+            return {}, [Notice(Kind.UNKNOWN_IMPORTS)]
+        notices = [
+            notice
+            for each in tables
+            if (notice := each.unfinished)
+            and each.import_job
+            and keys_of_ids(each.physical_ids) - self.coverage.excluded
+        ]
+        return loaders, notices if is_whole else [*notices, Notice(Kind.UNKNOWN_IMPORTS)]
+
+    def _read_loaders(self, job_table: TableInfo | None) -> tuple[Loaders, bool]:
+        """Return the jobs that had not ended, and False if a gap or damage may hide others."""
+        keys = KeySet.of([] if job_table is None else [job_keys(job_table)])
+        if self.chain.is_temporary and (not keys or keys - self.coverage.complete_keys):
+            # A log is applied only to selected tables. A job that it changes is one of its gaps.
+            base = ChainReader(self.chain.without_newest(), self.cipher)
+            return base._read_loaders(
+                job_table or find_job_table(base._definitions(ONLY_JOB_TABLE))
+            )
+        is_lost = keys and (keys & self.not_covered(b"", b"") or self.uncertain(keys))
+        return read_loaders(job_table, self.pairs), not is_lost
+
+    def _definitions(self, needed: Needed) -> Iterator[TableInfo]:
+        if (schemas := self._schemas()).databases:
+            return schemas.all_tables(needed, keep_unreadable=True)
+        backup_dir, meta = self.newest
+        return iter(()) if meta.tables is None else tables_named_in(backup_dir, needed)
 
     def keys_after(self, number: int, keys: KeyRange) -> Iterator[bytes]:
         """Yield in order the keys in `keys` that the chain's newer backups put or delete.

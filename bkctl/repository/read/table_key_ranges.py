@@ -26,6 +26,7 @@ from bkctl.tidb.schema.meta_reader import (
 from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, table_prefix
+from bkctl.tidb.values.import_jobs import JOB_TABLE
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -86,11 +87,12 @@ def tables_at_end(
 def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
     """Return the keys that a backup with the table filter `wanted` must contain.
 
-    These are the keys of the selected tables, the keys of mysql.tidb, and all TiDB meta keys.
+    These are the keys of the selected tables, of mysql.tidb and of the import jobs, and all TiDB
+    meta keys.
     """
     databases = (each.name for each in schemas.databases)
     keys = keys_of_tables(schemas.all_tables(Needed.for_filter(wanted)), wanted, databases)
-    settings = TableFilter.parse(["mysql.tidb"])
+    settings = TableFilter.parse(["mysql.tidb", JOB_TABLE])
     found = (
         each for each in schemas.all_tables(Needed.for_filter(settings)) if each.matches(settings)
     )

@@ -13,16 +13,18 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.tidb.schema.ddl_jobs import decode_jobs
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info_header import MODE_FIELD
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
+from bkctl.tidb.values.import_jobs import JOB_TABLE, RUNNING, job_keys, unfinished_jobs
 from bkctl.tidb.values.supported_features import UnsupportedTableError, read_known_model
 from bkctl.tidb.values.table_decoder import shown_rows
 from bkctl.user_data import private
 
-_DDL_JOBS, _IMPORT_JOBS = "tidb_ddl_job", "tidb_import_jobs"
+_DDL_JOBS, _TASKS = "mysql.tidb_ddl_job", "mysql.tidb_global_task"
 _MAX_STATEMENT = 200
 _MOST_SHOWN = 20
 _WITHOUT_OWNER = "start TiDB with --run-ddl=false"
@@ -42,12 +44,16 @@ class _Job(NamedTuple):
 
 def describe_queued_jobs(chain: ChainReader, restored: KeySet) -> tuple[list[str], bool]:
     """Return a warning for each unfinished job in `restored` keys, and whether one does harm."""
-    wanted = TableFilter.parse([f"mysql.{_DDL_JOBS}", f"mysql.{_IMPORT_JOBS}"])
+    wanted = TableFilter.parse([_DDL_JOBS, JOB_TABLE, _TASKS])
     found: list[_Job] = []
     try:
-        for table in chain.tables(wanted):
-            describe = _describe_ddl if table.name.lower() == _DDL_JOBS else _describe_import
-            found += filter(None, map(describe, _rows(chain, table, restored)))
+        tables = {each.full_name: each for each in chain.tables(wanted)}
+        if _DDL_JOBS in tables:
+            found += filter(None, map(_describe_ddl, _rows(chain, tables[_DDL_JOBS], restored)))
+        # A backup with a filter has the import jobs, but not the tasks that run them.
+        lacks_tasks = _TASKS in tables and is_excluded(tables[_TASKS], chain.coverage.excluded)
+        if (jobs := tables.get(JOB_TABLE)) and restored.meets(job_keys(jobs)) and not lacks_tasks:
+            found += map(_describe_import, unfinished_jobs(jobs, chain.pairs))
         with_mode = Needed(table=lambda database, table, stored: MODE_FIELD in stored)
         found += (
             _Job(f"{table.unfinished}; TiDB refuses statements on it until that load has ended")
@@ -74,7 +80,7 @@ def _rows(chain: ChainReader, table: TableInfo, restored: KeySet) -> Iterator[Ro
 
 def _describe_ddl(row: Row) -> _Job | None:
     job_id = _text(row, "job_id")
-    for job in decode_jobs(row.get("job_meta") or b"null", f"mysql.{_DDL_JOBS}"):
+    for job in decode_jobs(row.get("job_meta") or b"null", _DDL_JOBS):
         statement = private(" ".join(job.query.split())[:_MAX_STATEMENT]) or f"of type {job.type}"
         if job.has_succeeded:
             return _Job(
@@ -91,15 +97,13 @@ def _describe_ddl(row: Row) -> _Job | None:
     return None
 
 
-def _describe_import(row: Row) -> _Job | None:
-    if row.get("status") not in (b"pending", b"running"):
-        return None
+def _describe_import(row: Row) -> _Job:
     job_id, table = _text(row, "id"), f"{_text(row, 'table_schema')}.{_text(row, 'table_name')}"
     return _Job(
         f"TiDB will continue IMPORT INTO job {job_id} when it starts, and load {private(table)} "
         f"from the job's files. To prevent that, {_WITHOUT_OWNER}, and run CANCEL IMPORT JOB "
         f"{job_id} {_ADVICE}",
-        row["status"] == b"running",
+        row["status"] == RUNNING,
     )
 
 

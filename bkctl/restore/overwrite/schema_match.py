@@ -7,7 +7,7 @@ system tables and tables created after the backup are never written.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain as chained
 
 from msgspec import Struct
@@ -24,6 +24,12 @@ from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, objects_in
 from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.tablecodec import TablePart
+from bkctl.tidb.values.import_jobs import (
+    ONLY_JOB_TABLE,
+    find_job_table,
+    read_loaders,
+    with_loaders,
+)
 from bkctl.user_data import private
 from bkctl.verdict.kinds import Flag
 
@@ -55,7 +61,7 @@ class OverwriteScope(Struct, frozen=True):
         # Read only the databases of these tables, because writers may be blocked by the locks.
         schemas, databases = SchemaReader(now.pairs), {each.database.id for each in self.tables}
         own = [database for database in schemas.databases if database.id in databases]
-        found = {table.id: table for database in own for table in schemas.tables(database)}
+        found = _by_id((table for database in own for table in schemas.tables(database)), schemas)
         for table in self.tables:
             current = found.get(table.id)
             schema_change = (
@@ -106,7 +112,7 @@ def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) 
         )
     backup_tables, skipped = _without_gaps(selected, asked, covered, allow_gaps=what.allow_gaps)
     found = SchemaReader(now.pairs)
-    by_id = {table.id: table for table in found.all_tables()}
+    by_id = _by_id(found.all_tables(), found)
     tables = [_match_current_table(table, by_id) for table in backup_tables]
     if chain.newest[1].cluster_id not in (0, now.pd.cluster_id):
         _check_names(backup_tables, tables)
@@ -118,6 +124,12 @@ def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) 
     whole = {each.id: each for each in backup_tables if not _table_key_ranges(each) - asked}
     links = find_links(by_id.values(), names.keys(), whole)
     return OverwriteScope(others | keys, tuple(tables), names, tuple(links), skipped)
+
+
+def _by_id(tables: Iterable[TableInfo], schemas: SchemaReader) -> dict[int, TableInfo]:
+    """Return `tables` of the cluster by their IDs, with the jobs that are loading them."""
+    loaders = read_loaders(find_job_table(schemas.all_tables(ONLY_JOB_TABLE)), schemas.records)
+    return {each.id: each for each in with_loaders(tables, loaders)}
 
 
 def _has_tidb_data(chain: ChainReader) -> bool:

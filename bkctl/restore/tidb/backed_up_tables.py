@@ -137,7 +137,14 @@ class BackedUpTables:
         self._databases = self._whole_databases(wanted)
         names = [each.name for each in self._databases]
         self.chosen = choose_tables(
-            self._schemas, newest, wanted, renames, self.reader.end_ts, excluded, names
+            self._schemas,
+            newest,
+            wanted,
+            renames,
+            self.reader.end_ts,
+            excluded,
+            names,
+            self.reader.loaders,
         )
         if what.allow_gaps:
             self._accept_gaps()

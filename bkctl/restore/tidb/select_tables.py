@@ -26,6 +26,7 @@ from bkctl.tidb.schema.table_info import (
 from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.values.encode_default import describe_read_time, with_read_time
+from bkctl.tidb.values.import_jobs import Loaders, with_loaders
 from bkctl.tidb.values.supported_features import (
     UnsupportedTableError,
     describe_omissions,
@@ -94,7 +95,8 @@ def choose_tables(
     renames: Renames,
     end_ts: int,
     excluded: KeySet,
-    databases: Collection[str] = (),
+    databases: Collection[str],
+    loaders: Loaders,
 ) -> tuple[ChosenTable, ...]:
     """Return the backup's tables that the filter `wanted` selects, with their new names.
 
@@ -122,6 +124,7 @@ def choose_tables(
             f"{'.'.join(same[0])} is a TiDB system table and cannot be restored in place. Restore "
             f"it under another name, or exclude it (--filter '!{same[0][0]}.*')"
         ).advising(renaming({(database, ""): None for database, _ in same}, "old"))
+    found = list(with_loaders(found, loaders))
     moved = {(name[0].lower(), name[1].lower()): renames.of(*name) for name in names}
     chosen = []
     for table, old_name in zip(found, names, strict=True):
@@ -145,7 +148,7 @@ def choose_tables(
             tuple(model.foreign_keys),
             tuple(notes),
             is_cached=is_cached,
-            unfinished=table.unfinished,
+            unfinished=str(table.unfinished or ""),
             definition_size=len(table.stored),
             had_ttl=model.ttl is not None and model.ttl.enable,
             had_full_counter=is_full,

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from bkctl.tidb.schema.meta_reader import Document, TableInfo, objects_in
 from bkctl.tidb.schema.table_info import BECOMES_NOT_NULL
-from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5, read_loader
+from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 from bkctl.user_data import private
 
 _PUBLIC = 5
@@ -37,9 +37,9 @@ def change_between(in_backup: TableInfo, current: TableInfo) -> str:
     `in_backup` is the table's definition in the backup, and `current` is its definition in the
     cluster. Return the first change found, such as "column c was added", or "" if there is none.
     """
-    if loader := read_loader(current.stored):
+    if loader := current.loader:
         return f"{loader} is loading the table right now"
-    if loader := read_loader(in_backup.stored):
+    if loader := in_backup.loader:
         return f"{loader} was still loading the table when the backup was taken"
     if is_changing(current) or any(map(_is_narrowing, objects_in(current.document, "cols"))):
         return "an ALTER TABLE is running on the table right now"

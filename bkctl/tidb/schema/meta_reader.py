@@ -26,19 +26,21 @@ from msgspec import Struct, structs
 
 from bkctl.codec.json_text import loads
 from bkctl.errors import CorruptionError, NoSuchTableError
+from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.schema.counters import KINDS, with_counters
 from bkctl.tidb.schema.table_info_header import (
     PUBLIC,
     Named,
-    describe_loading,
     peek_name,
     read_head,
     read_loader,
     read_name,
 )
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import field_of, hash_range
+from bkctl.tidb.tablecodec import field_of, hash_range, table_prefix
 from bkctl.user_data import private
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 
 Records = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 """Yields the key-value pairs of one snapshot in a raw user key range [start, end), in order."""
@@ -117,6 +119,7 @@ class TableInfo(Struct, frozen=True, dict=True):
     - `indexes`: the indexes' IDs and names, except those being added or dropped.
     - `problem`: why the definition cannot be read, or empty. If it is set, only the database
       and possibly the name are known.
+    - `import_job`: the job that is loading the table, if `with_loaders` has found one.
     """
 
     database: DatabaseInfo
@@ -126,6 +129,7 @@ class TableInfo(Struct, frozen=True, dict=True):
     partitions: tuple[Named, ...]
     indexes: tuple[Named, ...]
     problem: str = ""
+    import_job: str = ""
 
     @property
     def stored(self) -> bytes:
@@ -138,10 +142,18 @@ class TableInfo(Struct, frozen=True, dict=True):
         return _parse(self.stored, self.name.encode())
 
     @property
-    def unfinished(self) -> str:
-        """A warning if br or IMPORT INTO was still loading the table, or else ""."""
-        loader = read_loader(self.stored)
-        return loader and describe_loading(self.full_name, loader)
+    def loader(self) -> str:
+        """What is still loading the table, according to its job or its mode, or else ""."""
+        return self.import_job or read_loader(self.stored)
+
+    @property
+    def unfinished(self) -> Notice | None:
+        """A notice if br or IMPORT INTO was still loading the table."""
+        if not (loader := self.loader):
+            return None
+        prefixes = map(table_prefix, self.physical_ids)
+        keys = KeySet.of(KeyRange(each, each + b"\xff") for each in prefixes)
+        return Notice(Kind.UNFINISHED_LOAD, {"table": self.full_name, "loader": loader}, keys)
 
     def matches(self, wanted: TableFilter) -> bool:
         """Return whether the table filter `wanted` selects this table.

@@ -144,15 +144,11 @@ class _Mode(Struct, frozen=True):
 def read_loader(data: bytes) -> str:
     """Return what is still loading the table with this JSON definition, or "" if nothing is.
 
-    TiDB refuses all statements on a table until its loader sets the mode back.
+    TiDB refuses all statements on a table until its loader sets the mode back. Up to TiDB 8.5,
+    only br sets a mode; see `import_jobs` for IMPORT INTO.
     """
     try:
         found = msgspec.json.decode(data, type=_Mode) if MODE_FIELD in data else _Mode()
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
         return ""  # Whatever reads the whole definition reports it.
     return "" if found.view or found.sequence else _LOADERS.get(found.mode, "")
-
-
-def describe_loading(table: str, loader: str) -> str:
-    """Return the warning about a table for which `read_loader` has returned `loader`."""
-    return f"table {private(table)}: {loader} had not finished loading it, so it may lack rows"

@@ -11,6 +11,7 @@ from bkctl.source.chain import plan_chain
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.tablecodec import SCHEMA_KEYS
+from bkctl.tidb.values.import_jobs import with_loaders
 from bkctl.verify.rows.compare import TABLE_KEYS, combined, judge, summed
 from bkctl.verify.rows.locate import located
 from bkctl.verify.rows.report import DAMAGED_SCHEMAS, NO_SCHEMAS, RowReport
@@ -41,11 +42,13 @@ def check_chain(
         return RowReport(obstacle=DAMAGED_SCHEMAS)
     schemas = SchemaReader(reader.pairs)
     if not schemas.databases:
-        tables, skipped = select_tables(reader.tables(), lambda table: table.document)
+        tables, skipped = select_tables(
+            with_loaders(reader.tables(), reader.loaders), lambda table: table.document
+        )
     elif SCHEMA_KEYS - reader.coverage.complete_keys:
         return RowReport(obstacle=DAMAGED_SCHEMAS)
     else:
-        tables, skipped = tables_in_meta_keys(schemas)
+        tables, skipped = tables_in_meta_keys(schemas, reader.loaders)
     if not (tables.packed or skipped):
         return RowReport(obstacle=NO_SCHEMAS)
     source = replace(plan_chain(spec, reader, TABLE_KEYS), jobs=jobs, work_dir=work_dir)

@@ -27,8 +27,10 @@ from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.source.gc_check import check_gc
 from bkctl.source.interface import PlannedStores, allow_omission
 from bkctl.source.results import LOCKED
+from bkctl.source.store_imports import loaders_in_stores
 from bkctl.source.stores import opened_stores
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END
+from bkctl.tidb.values.import_jobs import ONLY_JOB_TABLE, find_job_table
 from bkctl.verdict.notice import routine
 from bkctl.verify.rows.compare import Summed, TableFindings, combined, judge, summed
 from bkctl.verify.rows.locate import located
@@ -173,7 +175,8 @@ def _tables(
     if lacks_schemas(read):
         raise _DamagedSchemasError(DAMAGED_SCHEMAS)
     with source.schemas(found, ts) as schemas:
-        return tables_in_meta_keys(schemas, ids)
+        job_table = find_job_table(schemas.all_tables(ONLY_JOB_TABLE, keep_unreadable=True))
+        return tables_in_meta_keys(schemas, loaders_in_stores(source, found, ts, job_table), ids)
 
 
 def _check_again(first: dict[int, TableFindings], source: StoreSource) -> RowReport:

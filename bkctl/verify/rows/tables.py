@@ -25,6 +25,7 @@ from bkctl.tidb.schema.meta_reader import Document, SchemaReader, TableInfo
 from bkctl.tidb.schema.table_info import PUBLIC, Column, Index, Table
 from bkctl.tidb.tablecodec import table_prefix
 from bkctl.tidb.values.encode_default import stored_default, with_read_time
+from bkctl.tidb.values.import_jobs import Loaders, with_loaders
 from bkctl.tidb.values.supported_features import read_known_model
 from bkctl.verify.rows.counters import Counter, counters_of
 from bkctl.verify.rows.report import Skip, SkippedCheck, TablePlace
@@ -129,13 +130,13 @@ def select_tables(
 
 
 def tables_in_meta_keys(
-    schemas: SchemaReader, ids: Collection[int] = ()
+    schemas: SchemaReader, loaders: Loaders, ids: Collection[int] = ()
 ) -> tuple[CheckedTables, list[SkippedCheck]]:
     """Read TiDB's meta keys, and return (tables whose rows can be checked, checks to skip).
 
     `ids` selects the tables; if it is empty, all are selected.
     """
-    infos = list(schemas.all_tables(keep_unreadable=True))
+    infos = list(with_loaders(schemas.all_tables(keep_unreadable=True), loaders))
     schemas.read_counters(infos)
     wanted = (each for each in infos if not ids or each.id in ids)
     if schemas.has_counters:

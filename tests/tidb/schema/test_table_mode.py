@@ -77,7 +77,7 @@ def test_a_restored_table_gets_new_indexes_and_the_restore_is_partial(made, tmp_
 
 def test_a_restore_of_the_tables_keys_warns(made, tmp_path):
     done = bkctl("restore", "--storage", made.repository, "--filter", "shop.*", "--to", tmp_path)
-    assert (done.code, WARNING in done.stderr) == (0, True)
+    assert (done.code, WARNING in done.stderr) == (8, True)
 
 
 def test_the_row_check_skips_the_table(made):
