@@ -97,7 +97,7 @@ Example:
   bkctl restore --storage gcs://bucket/backups --to /var/lib/restored --update --rate-limit 50MiB
 
 \b
-Exit codes: 0 restored, or dry run completed; 1 failure; 2 no such backup,
+Exit codes: 0 restored or planned; 1 failure; 2 no such backup,
 invalid option, or --to is not empty or was modified; 5 the backup is corrupt
 or known to be wrong, or the restored data differs from it; 7 the backup was
 taken without a Raft quorum; 8 the backup may be wrong or not the newest,

@@ -90,7 +90,7 @@ def put_back(
             f"both tables together, or count these rows with: {query}"
         )
         log.warning("orphans", message)
-    return finished_code(is_partial=document["status"] == "partial")
+    return finished_code(is_partial=result.is_incomplete or document["status"] == "partial")
 
 
 def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) -> dict[str, object]:

@@ -237,7 +237,8 @@ def into_cluster(
                 "finish with --resume --no-verify; otherwise restore into a new cluster",
             )
         return DamagedBackupError.exit_code
-    return 1 if failures else finished_code(is_partial=document["status"] == "partial")
+    is_partial = result.plan.is_inexact or document["status"] == "partial"
+    return 1 if failures else finished_code(is_partial=is_partial)
 
 
 def _status(result: ClusterResult, *, dry_run: bool) -> str:

@@ -66,17 +66,18 @@ def into_directory(
     With `dry_run`, the restore is only planned.
     """
     if dry_run:
-        findings, is_partial = _plan(request, as_json), False
+        plan = _plan(request, as_json)
+        findings = plan.findings
     else:
         result = _restore(request, progress, as_json)
-        findings, is_partial = result.findings, result.plan.is_inexact
+        findings, plan = result.findings, result.plan
     if findings:
         report_corruption(request, findings)
         return DamagedBackupError.exit_code
-    return finished_code(is_partial=is_partial)
+    return finished_code(is_partial=plan.is_inexact)
 
 
-def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
+def _plan(request: RestoreRequest, as_json: bool) -> RestorePlan:
     from bkctl.restore.directory.run import plan_restore
 
     plan = plan_restore(request)
@@ -91,7 +92,7 @@ def _plan(request: RestoreRequest, as_json: bool) -> tuple[Finding, ...]:
         page.line(f"{page.bold(str(request.target))}: {would} (dry run)")
         _print_plan(page, plan)
         _print_findings(page, plan.findings)
-    return plan.findings
+    return plan
 
 
 def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> RestoreResult:

@@ -241,7 +241,8 @@ def test_table_that_returns_is_backed_up_in_full(shop):
     assert shop.nights.shown("two") == shop.expected(away["end_ts"])
     asked = ("restore", "two", *shop.storage, "--to", shop.folder / "db", "--dry-run")
     assert "has only tables that fit" in succeed(*asked).stderr
-    assert "never covered" in succeed(*asked, "--filter", "test.orders").stderr
+    uncovered = bkctl(*asked, "--filter", "test.orders")
+    assert (uncovered.code, "never covered" in uncovered.stderr) == (8, True)
     export = ("export", "two", *shop.storage, "--to", shop.folder / "rows")
     assert bkctl(*export, "--filter", "test.orders").code == 2
     shop.tidb.put(row_key(orders, number(50)), None)

@@ -149,7 +149,8 @@ def test_the_text_names_the_lost_rows(made: Made, tmp_path: Path) -> None:
     rows = "  lost: rows of `shop`.`orders` WHERE `id` >= 3 AND `id` < 6"
     assert rows in bkctl("restore", *source, "--to", tmp_path / "db").stdout.splitlines()
     planned, _ = into_cluster(tmp_path / "a", *source, "--dry-run")
-    assert rows in planned.stdout.splitlines()
+    assert (planned.code, rows in planned.stdout.splitlines()) == (8, True)
+    assert bkctl("restore", *source, "--to", tmp_path / "planned", "--dry-run").code == 8
     assert "removes its dangling index keys" in planned.stdout
     assert "needs no repair" not in planned.stdout
 

@@ -85,7 +85,7 @@ def follow(stderr: str, folder: Path) -> str:
 def test_a_backup_without_accounts_is_restored_with_a_warning(site, tmp_path, name):
     with Cluster(tmp_path, stores=1) as cluster:
         planned = site.restore(cluster, tmp_path, *name, "--dry-run")
-        assert (planned.code, cluster.contents()) == (0, {})
+        assert (planned.code, cluster.contents()) == (8 if "--partial" in name else 0, {})
         done = site.restore(cluster, tmp_path, *name, "--json")
         assert "shop.orders" in site.filled(cluster)
     assert done.code == 8
