@@ -69,7 +69,11 @@ def status_document(status: RepositoryStatus) -> dict[str, object]:
             "end_ts": log.range.end_ts,
             "verified": _verified_document(log.verified),
             "compared": log.compared
-            and {"extent": log.compared.extent.value, "time": log.compared.at},
+            and {
+                "extent": log.compared.extent.value,
+                "time": log.compared.at,
+                "end_ts": log.compared.end_ts or None,
+            },
             "findings": list(map(_finding_document, log.findings)),
             "gaps": list(map(redaction.text, log.gaps)),
         },
@@ -311,7 +315,7 @@ def _compared_text(last: LastComparison | None, now: float) -> str:
         return "no record"
     ago = f"{format_duration(max(0, now - last.at))} ago"
     return {
-        Extent.COMPLETE: ago,
+        Extent.COMPLETE: f"{ago}, up to {_time(last.end_ts)}" if last.end_ts else ago,
         Extent.INCOMPLETE: f"no: it was skipped or cut short {ago}",
         Extent.NO_BACKUPS: f"no: it lacked the backups {ago}",
     }[last.extent]

@@ -179,6 +179,7 @@ def test_status_warns_of_an_overdue_comparison(repo: Path, tmp_path: Path, monke
     assert bkctl("verify", *source).code == 0
     backup(repo / "beyond", 300, LATER)
     assert not is_overdue("", 200)
+    assert bkctl("status", *source, "--json").document["log"]["compared"]["end_ts"] == 200
     backup(repo / "next", 205, LATER)
     assert [is_overdue("next", hours) for hours in (30, 50)] == [False, True]
     assert bkctl("verify", *source).code == 0
