@@ -45,7 +45,7 @@ from bkctl.pitr.log.base import (
     replay_start,
 )
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.pitr.log.schemas import ids_created_after, schema_reader_at
+from bkctl.pitr.log.schemas import ids_created_after, overlaid, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
@@ -329,6 +329,10 @@ class _LogHistory:
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._schemas.databases, self._schemas.all_tables(needed)
+
+    def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        newest = LogWindow(self._log, self._replay_start, ts, self._work_dir).newest(start, end)
+        return overlaid(self._chain.pairs, {each.key: each.value for each in newest})(start, end)
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         start_ts, keys, salvage = (
