@@ -39,17 +39,20 @@ class KeyedSite(Site):
         self.states = []  # The time of each day's work, and the pairs after it.
         self.unread, self.failing = set(), set()  # Files, as (repository, name of the file).
         self.silent_nights = 0
+        self.key_files = []
         self.new_key()
 
     def new_key(self):
-        (self.folder / "key").write_text(self.rng.randbytes(16).hex())
-        (self.folder / "key").chmod(0o600)
+        self.key_files.insert(0, file := self.folder / f"key-{len(self.key_files)}")
+        file.write_text(self.rng.randbytes(16).hex())
+        file.chmod(0o600)
 
     def lasts(self, event):
         return len(self.states) < self.until[event]
 
     def own_key(self):
-        return f" --crypter.method aes128-ctr --crypter.key-file {self.folder / 'key'}"
+        files = "".join(f" --crypter.key-file {each}" for each in self.key_files)
+        return f" --crypter.method aes128-ctr{files}"
 
     def keys(self):
         return "" if self.lasts("lost key") else self.own_key()

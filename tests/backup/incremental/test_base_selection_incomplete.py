@@ -130,9 +130,13 @@ KEYS = [("--crypter.method", "aes256-ctr", "--crypter.key", digits * 32) for dig
 FIRST, SECOND = (Cipher("aes256-ctr", bytes.fromhex(given[-1])) for given in KEYS)
 
 
-def test_each_encryption_key_has_a_chain_of_its_own(site: Site) -> None:
+def test_each_encryption_key_has_a_chain_of_its_own(site: Site, tmp_path: Path) -> None:
     """Also once the first one is used again."""
-    for number, given in enumerate((KEYS[0], KEYS[1], KEYS[0], ("--crypter.method", "plaintext"))):
+    for name, key in ("first", FIRST), ("second", SECOND):
+        (tmp_path / name).write_text(key.key.hex())
+    one, two = (("--crypter.key-file", tmp_path / name) for name in ("first", "second"))
+    rotations = (*KEYS[0][:2], *two, *one), (*KEYS[0][:2], *one, *two)
+    for number, given in enumerate((KEYS[0], *rotations, ("--crypter.method", "plaintext"))):
         site.change(number * 2 + 2, b"a%d" % number)
         done = site.back_up(f"b{number}", number * 2 + 3, "--incremental", *given)
         assert done.code == 0, done.stderr
