@@ -158,7 +158,7 @@ def test_redact_hides_the_names_of_a_damaged_table(made: Made) -> None:
     with in_use(made, Path.cwd()) as (cluster, _, sql):
         for more, code in (
             ((), 5),
-            (("--skip-damaged", "--dry-run", "--json"), 0),
+            (("--skip-damaged", "--dry-run", "--json"), 8),
             (("--skip-damaged",), 8),
             (("--skip-damaged",), 2),
         ):

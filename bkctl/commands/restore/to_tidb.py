@@ -134,7 +134,8 @@ def into_tidb(
     if result.findings or result.is_different:
         damage_report.report_corruption(what, result.findings)
         return DamagedBackupError.exit_code
-    return finished_code(is_partial=bool(result.left_out) or document["status"] == "partial")
+    lacks_data = bool(result.left_out) or result.plan.is_inexact
+    return finished_code(is_partial=lacks_data or document["status"] == "partial")
 
 
 def _save_ttl_statements(result: TablesResult) -> Path | None:
