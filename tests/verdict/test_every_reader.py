@@ -55,7 +55,7 @@ ONLY_BY_NAME = dict.fromkeys(HISTORIES, ("2", {})) | {"merge": None}
 # A merged backup is as good as its chain, and keeps that chain's warnings.
 MERGED = {"merge": ("0", AFTER)}
 # The skipped backup ends after the time range.
-EARLIER = MERGED | dict.fromkeys(HISTORIES, ("0", AFTER))
+EARLIER = dict.fromkeys(HISTORIES, ("0", AFTER))
 NO_MERGE = {"merge": None}
 ONLY_STORES = {each: None for each in READERS if each not in ("export", *HISTORIES)}
 
@@ -66,7 +66,7 @@ ROWS = (
     Row(faults.chain_differed, "CHAIN_DIFFERED", SUSPECTED),
     Row(faults.unreadable_findings, "UNREADABLE_FINDINGS", SUSPECTED),
     Row(faults.no_quorum, "NO_QUORUM", ("7", "7", "7")),
-    Row(faults.slow_clock, "SLOW_CLOCK", LEFT_OUT, others=EARLIER),
+    Row(faults.slow_clock, "SLOW_CLOCK", LEFT_OUT, others=MERGED | EARLIER),
     Row(
         faults.no_recovery_point,
         "MISSING_WRITES NO_RECOVERY_POINT",
@@ -104,9 +104,9 @@ ROWS = (
     Row(faults.lost_report, "LOST_REPORT", LEFT_OUT),
     Row(faults.newer_is_corrupt, "SKIPPED_CORRUPT", LEFT_OUT, others=EARLIER),
     Row(faults.newer_is_not_adopted, "SKIPPED_UNADOPTED", LEFT_OUT, others=EARLIER),
-    Row(faults.newer_is_encrypted, "SKIPPED_ENCRYPTED", LEFT_OUT, others=MERGED),
-    Row(faults.newer_is_denied, "SKIPPED_UNREADABLE", LEFT_OUT, others=MERGED),
-    Row(faults.recent_clone, "SKIPPED_CLONE", LEFT_OUT, others=MERGED),
+    Row(faults.newer_is_encrypted, "SKIPPED_ENCRYPTED", LEFT_OUT),
+    Row(faults.newer_is_denied, "SKIPPED_UNREADABLE", LEFT_OUT),
+    Row(faults.recent_clone, "SKIPPED_CLONE", LEFT_OUT),
     Row(
         faults.unknown_format,
         "UNKNOWN_FORMAT",

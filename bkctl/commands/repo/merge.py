@@ -62,8 +62,8 @@ Exit codes: 0 merged, dry run completed, or nothing to merge; 1 failure; 2 no
 such chain, the chain cannot be merged, or invalid option; 3 some key ranges
 failed, and finished ranges are kept for --resume; 5 a backup in the chain is
 corrupt or known to be wrong; 6 another run holds the repository lock; 7 the
-chain was taken without a Raft quorum; 8 it may have wrong data;
-129/130/143 interrupted.
+chain was taken without a Raft quorum; 8 it may have wrong data, or not be the
+newest; 129/130/143 interrupted.
 """
 _MAX_SHOWN = 50
 
@@ -169,6 +169,7 @@ def _merge(
 def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
     from bkctl.ui.progress.json_progress import log_report
 
+    request.gate.note_choice(result.chain.warnings)
     warn_of_skipped(result.chain.warnings)
     record_corrupt_files(request.storage, _corrupt_files(result))
     if result.chain.holes or result.chain.uncovered:
