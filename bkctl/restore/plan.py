@@ -207,8 +207,9 @@ def make_restore_plan(
         read = requested if request.tables is None else requested | SCHEMA_KEYS
         request.backup.gate.admit(request.backup.storage, loaded, read, catalog)
         request.backup.gate.note_missing_writes(loaded, requested)
-        reader = ChainReader(loaded, request.backup.cipher)
-        request.backup.gate.verdict.admit([*reader.imports(requested), *unfinished], requested)
+        if not any(each.meta.is_raw_kv for each in loaded.backups):
+            unfinished += ChainReader(loaded, request.backup.cipher).imports(requested)
+        request.backup.gate.verdict.admit(unfinished, requested)
     holes = tuple(hole for hole in coverage.holes if hole.keys & requested)
     if holes and not findings and not request.allow_gaps:
         if corrupt := next((each for each in chain if each.report_damage), None):

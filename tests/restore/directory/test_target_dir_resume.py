@@ -17,7 +17,7 @@ from bkctl.codec.cipher import Cipher
 from bkctl.errors import StorageError
 from bkctl.maintain.fetch.download import FetchMethod, FetchSettings
 from bkctl.maintain.fetch.progress import FetchProgress
-from bkctl.repository.read.chain_reader import BackupChoice
+from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.restore.directory import run as restore_module
 from bkctl.restore.directory.run import restore
 from bkctl.restore.plan import RestoreRequest
@@ -137,6 +137,8 @@ class Reads:
         self.total, self.most = 0, 1 << 60
         self._lock, self._read_at = threading.Lock(), LocalReader.read_at
         monkeypatch.setattr(LocalReader, "read_at", lambda *args: self.read_at(*args))
+        # The search for import jobs reads some blocks before the download, which is counted here.
+        monkeypatch.setattr(ChainReader, "imports", lambda reader, keys: [])
 
     def read_at(self, reader: LocalReader, offset: int, length: int) -> bytes:
         data = self._read_at(reader, offset, length)
