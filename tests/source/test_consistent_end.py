@@ -8,6 +8,7 @@ import pytest
 from bkctl.codec.tso import IN_FLIGHT, compose
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.read_back import pairs_in
+from tests.support.plain_readers import decode_report
 from tests.support.source.running_stores import write_raft_logs
 from tests.support.subprocess_runs import beside
 
@@ -109,6 +110,9 @@ def test_a_halted_cluster_keeps_its_newest_writes(
     done = beside("backup", *paths.values(), "--storage", repository(replicated), "--jobs", 1)
     assert done.returncode == 0, done.stderr
     assert set(pairs_in(repository(replicated)).values()) == {expected}
+    (report,) = repository(replicated).glob("*/report.json")
+    stores = decode_report(report.read_bytes(), "b").store_sequences
+    assert {each.store_id for each in stores if each.was_down} == set(stopped)
 
 
 def test_an_incremental_backup_waits_until_it_can_follow_one_with_pd(cluster):

@@ -153,10 +153,12 @@ def capture_lineages(setup: BackupSetup) -> tuple[StoreLineage, ...]:
     """
     if setup.scope.is_raw:
         return ()
+    is_running = any(source.is_live for source in setup.stores.sources)
     return tuple(
         StoreLineage(
             source.ident.store_id,
             capture_lineage(source) if isinstance(source, Source) else source.lineage,
+            was_down=is_running and not source.is_live,
         )
         for source in setup.stores.sources
     )

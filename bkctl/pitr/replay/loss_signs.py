@@ -182,6 +182,7 @@ class SignFinder:
         Only a running TiDB advances the checkpoint. It pauses its renewals after a restart, so a
         later flush of the lease's store also shows that the files go on. Each store flushes on its
         own schedule, so the log is complete only up to the earliest of their last flushes.
+        After an outage, a healthy log looks the same until the first new renewal is flushed.
         """
         index, end_ts = self._log.index, self._log.range.end_ts
         if not (leases := self._final_renewals()):
@@ -198,8 +199,8 @@ class SignFinder:
             yield LossSign(
                 complete_to,
                 f"its checkpoint is {format_ts(end_ts)}, but its files end earlier, although a "
-                "running TiDB writes every minute. If it is a copy, bring it up to date, or read "
-                "an earlier time",
+                "running TiDB writes every minute. If it is a copy, bring it up to date; if an "
+                "outage has just ended, wait three minutes; or read an earlier time",
             )
 
     def _final_renewals(self) -> dict[int, _Renewal]:

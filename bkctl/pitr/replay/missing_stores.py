@@ -7,7 +7,7 @@ A store that was removed leaves its file behind, so an old checkpoint alone mean
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from msgspec import Struct
 
@@ -16,6 +16,7 @@ from bkctl.pitr.log.backup import LogBackup, encoded_range
 from bkctl.pitr.replay.loss_signs import LossSign
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreSequence
+from bkctl.repository.backupmeta.names import REPORT_NAME
 from bkctl.repository.catalog.file_stats import parse_origin
 
 # Two of TiKV's default flush intervals, by which a healthy checkpoint can lag.
@@ -25,22 +26,25 @@ _FIRST_CHECKPOINT = compose(180_000)
 
 
 class BaseStores(Struct, frozen=True):
-    """A backup that ends at `end_ts`. `sequences` has its stores, unless br took it."""
+    """A backup that ends at `end_ts`. `sequences` has its stores, if it records them."""
 
     backup_dir: BackupDir
     end_ts: int
-    sequences: Iterable[StoreSequence]
+    sequences: Sequence[StoreSequence]
 
     def least_checkpoints(self) -> dict[str, int]:
         """Map each store to the checkpoint that it must have reached.
 
-        br gets files only from running stores, but bkctl also reads the disk of one that is down.
+        br gets files only from running stores, but bkctl also reads the disk of one that is down,
+        and may have been since before the task.
         """
-        if read := {str(each.store_id): 0 for each in self.sequences}:
-            return read
+        if self.sequences:
+            return {str(each.store_id): 0 for each in self.sequences if not each.was_down}
+        is_own = self.backup_dir.storage.stat(self.backup_dir.object_name(REPORT_NAME)) is not None
+        least = 0 if is_own else self.end_ts - _MOST_LAG
         prefix = self.backup_dir.object_name("")
         origins = (parse_origin(e.name.removeprefix(prefix)) for e in self.backup_dir.list_files())
-        return {str(e.store_id): self.end_ts - _MOST_LAG for e in origins if e and e.store_id}
+        return {str(e.store_id): least for e in origins if e and e.store_id}
 
 
 def missing_store(log: LogBackup, base: BaseStores) -> LossSign | None:

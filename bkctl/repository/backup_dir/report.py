@@ -14,8 +14,8 @@
      "merged_from": [names...], "merged_sha256",
      "decided_locks": [{"key", "primary", "start_ts", "commit_ts", "presumed", "count",
                         "last_key"}...],
-     "lineages": [{"store_id", see `bkctl.store.format.version_state`}...],
-     "sequences": [{"store_id", "sequence"}...],
+     "lineages": [{"store_id", "was_down": true, see `bkctl.store.format.version_state`}...],
+     "sequences": [{"store_id", "was_down": true, "sequence"}...],
      "contents": [{"start_key", "end_key", "digest"}...],
      "parts": [{"store_id", "host", "pinned_at", "ranges", "files"}...],
      "pace": see `report_throughput`,
@@ -174,10 +174,12 @@ class StoreLineage(Struct, frozen=True):
     """A record of a store's RocksDB state at the time of a backup.
 
     The next incremental backup compares it with the store to find out what has changed.
+    `was_down` means that the store's TiKV was stopped while others ran.
     """
 
     store_id: Count
     lineage: Lineage
+    was_down: bool = False
 
 
 class StoreSequence(Struct, frozen=True):
@@ -185,6 +187,7 @@ class StoreSequence(Struct, frozen=True):
 
     store_id: Count
     sequence: Count
+    was_down: bool = False
 
 
 class Cost(Struct, frozen=True):
@@ -312,7 +315,9 @@ class Report(Struct, frozen=True):
         This also works for a report that was read with `figures_only`, which leaves `lineages`
         empty.
         """
-        states = (StoreSequence(e.store_id, e.lineage.last_sequence) for e in self.lineages)
+        states = (
+            StoreSequence(e.store_id, e.lineage.last_sequence, e.was_down) for e in self.lineages
+        )
         return tuple(states) or self.sequences
 
     @property
@@ -365,10 +370,8 @@ class Report(Struct, frozen=True):
                 {**structs.asdict(part), "pinned_at": format_time(part.pinned_at)}
                 for part in self.parts
             ],
-            lineages=[
-                {"store_id": each.store_id, **each.lineage.to_json_dict()} for each in self.lineages
-            ],
-            sequences=list(map(structs.asdict, self.store_sequences)),
+            lineages=[_written_store(e) | e.lineage.to_json_dict() for e in self.lineages],
+            sequences=[_written_store(e) | {"sequence": e.sequence} for e in self.store_sequences],
             contents=list(map(_written_digest, self.contents)),
             pace=None if self.pace is None else self.pace.to_json_dict(),
             confirmation=self.confirmation and self.confirmation.to_json_dict(),
@@ -429,6 +432,10 @@ class Report(Struct, frozen=True):
         """
         list_bytes = _SHORT_LIST if figures_only else stream.end
         return read_struct(stream, cls, source, list_bytes, _NEEDED, _nested, _STORE_FILES)
+
+
+def _written_store(each: StoreLineage | StoreSequence) -> dict[str, object]:
+    return {"store_id": each.store_id, **_without_empty(was_down=each.was_down)}
 
 
 def _written_digest(each: ContentDigest) -> dict[str, object]:

@@ -8,12 +8,13 @@ from bkctl.codec.tso import compose
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.backup_dir.report import StoreSequence
+from bkctl.repository.backup_dir.report import Report, StoreSequence
 from bkctl.storage.local import LocalStorage
 from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.pitr.scenes import PLAIN, Scene
+from tests.support.plain_readers import decode_report
 
 pytestmark = pytest.mark.usefixtures("one_process")
 SECOND = compose(1000)
@@ -66,3 +67,21 @@ def test_commands_need_a_checkpoint_or_a_flush_of_each_store(tmp_path, has_flush
     ]
     assert [each.code for each in outcomes] == codes
     assert all(("of store 1," in each.stdout + each.stderr) != has_flush for each in outcomes)
+
+
+def test_a_store_that_has_been_down_since_before_the_task(tmp_path):
+    log = open_log(LocalStorage(LogWriter(tmp_path / "log", SECOND).finish(END)))
+    stores = StoreSequence(1, 1), StoreSequence(5, 1, was_down=True)
+    report = decode_report(Report("b", "ok", "txn", 0, BASE, 1, sequences=stores).to_json(), "b")
+    base = BaseStores(BackupDir(LocalStorage(tmp_path), "base"), BASE, report.store_sequences)
+    assert missing_store(log, base) is None
+
+
+def test_an_own_backup_without_a_list_of_stores_may_have_read_one_that_is_down(tmp_path):
+    storage = LocalStorage(tmp_path)
+    for name in f"5_{SST}", "report.json":
+        storage.write(f"base/{name}", b"")
+    folder = LogWriter(tmp_path / "log", SECOND).finish(END)
+    (folder / "v1/global_checkpoint/5.ts").write_bytes(saved(SECOND))
+    base = BaseStores(BackupDir(storage, "base"), BASE, ())
+    assert missing_store(open_log(LocalStorage(folder)), base) is None
