@@ -131,6 +131,7 @@ def _assess_log(
     from bkctl.pitr.replay.backup import find_recorded_gaps
     from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, log_subject
     from bkctl.repository.catalog.health import LogHealth, last_pass
+    from bkctl.repository.catalog.log_backup import NO_CHECKPOINT
     from bkctl.repository.catalog.log_comparisons import overdue_warning, read_last_comparison
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
@@ -143,6 +144,9 @@ def _assess_log(
         verified, findings = last_pass(records, subject, "log"), records.findings(subject)
         health = LogHealth(storage.url, found.cluster_id, found.range, verified, findings)
         health = replace(health, compared=read_last_comparison(records, subject))
+        if found.range.lacks_checkpoint:
+            problem = f"{storage.url}: the log backup {NO_CHECKPOINT}"
+            return replace(health, findings=(OpenFinding(FindingKind.FILES, problem),))
         if (chain := next((each for each in chains if each.times_with(health)), None)) is None:
             return health
         if overdue := overdue_warning(health.compared, found.range, chain.restorable, time.time()):

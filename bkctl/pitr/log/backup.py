@@ -19,7 +19,7 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts, encode_ts
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.damage import Bounds, DamageCheck, LogSalvage
-from bkctl.pitr.log.file_times import TimestampRange
+from bkctl.pitr.log.file_times import ALL_TIMES, TimestampRange, end_of
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.pitr.log.metadata import LogPart, list_metadata
 from bkctl.pitr.log.migrations import read_migrations
@@ -39,6 +39,8 @@ from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import CheckRecords, log_subject
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
 from bkctl.repository.catalog.log_backup import (
+    CHECKPOINT_FOLDER,
+    NO_CHECKPOINT,
     read_log_range,
     read_store_checkpoints,
     read_truncation,
@@ -65,7 +67,11 @@ class LogBackup:
         self._migrations = migrations = read_migrations(storage, backup_dir)
         self.cluster_id, self.task_start_ts = meta.cluster_id, meta.start_version
         self.range = read_log_range(
-            storage, backup_dir, meta.start_version, migrations.truncated_to
+            storage,
+            backup_dir,
+            meta.start_version,
+            migrations.truncated_to,
+            lambda: end_of(list_metadata(storage, backup_dir)),
         )
         self.salvage: LogSalvage | None = None
         self.spool: Spool | None = None
@@ -383,6 +389,10 @@ class LogBackup:
         unknown = (each for each in self.restores if each.problem and each.times.overlaps(times))
         holes = [LostLogRecords(each.name, each.problem, each.times) for each in unknown]
         holes += self._vanished(times)
+        if self.range.lacks_checkpoint:
+            holes.append(
+                LostLogRecords(CHECKPOINT_FOLDER, NO_CHECKPOINT, ALL_TIMES, has_schemas=True)
+            )
         check.check_holes(self.index.holes(times.first, times.last) + holes, bounds, self.range)
         unlisted = self.unlisted.between(bounds.min_ts, bounds.max_ts)
         recovered = list(check.recovered(unlisted, bounds))

@@ -84,6 +84,12 @@ def likely_times_of(name: str) -> TimestampRange | None:
     return TimestampRange(resolved - _USUAL_LAG, resolved + _USUAL_LAG)
 
 
+def end_of(names: Iterable[str]) -> int:
+    """Return the latest time that the names of `.meta` files show, or 0."""
+    ends = (resolved_ts_of(name) or times_of(name).last for name in names)
+    return max((ts for ts in ends if ts != MAX_TS), default=0)
+
+
 def flush_ts_of(name: str) -> int:
     """Return when TiKV 8.5.3 or later began to write a `.meta` file, or else 0."""
     return int(match[1], 16) if (match := _FLUSHED.search(name)) else 0

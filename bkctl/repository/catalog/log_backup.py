@@ -12,6 +12,7 @@ A log backup is not part of any backup chain: `br restore point` applies it to a
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from msgspec import Struct
 
@@ -28,6 +29,9 @@ METADATA_FOLDER = f"{LOG_DATA_FOLDER}/backupmeta"
 CHECKPOINT_FOLDER = f"{LOG_DATA_FOLDER}/global_checkpoint"
 MIGRATIONS_FOLDER = f"{LOG_DATA_FOLDER}/migrations"
 BASE = f"{MIGRATIONS_FOLDER}/BASE"
+NO_CHECKPOINT = (
+    "has no checkpoint (it is lost or corrupt, unless the task or a copy has just begun)"
+)
 
 # macOS and file servers put files beside or below a file's name, such as `._1.ts`.
 _OF_FILE_SYSTEM = re.compile(r"(^|/)(\.|(@eaDir|lost\+found)(/|$))")
@@ -38,11 +42,15 @@ _STALLED_SECONDS = 3600
 
 
 class LogRange(Struct, frozen=True):
-    """The timestamps between which `br restore point` can restore from a log backup."""
+    """The timestamps between which `br restore point` can restore from a log backup.
+
+    With `lacks_checkpoint`, `end_ts` is only where its files end, and any commit may be missing.
+    """
 
     start_ts: int
     end_ts: int
     is_truncated: bool = False
+    lacks_checkpoint: bool = False
 
     def stall_warning(self, now: float) -> str:
         """Return a warning if the log's checkpoint is so old that the task seems stalled, or ""."""
@@ -76,22 +84,28 @@ def list_log_folders(storage: Storage, backup_dir: BackupDir, folder: str) -> li
 
 
 def read_log_range(
-    storage: Storage, backup_dir: BackupDir, task_start_ts: int, truncated_to: int = 0
+    storage: Storage,
+    backup_dir: BackupDir,
+    task_start_ts: int,
+    truncated_to: int = 0,
+    end_of_files: Callable[[], int] = lambda: 0,
 ) -> LogRange:
     """Read the time range to which `br restore point` can restore from a br log backup.
 
     `task_start_ts` is the timestamp at which the log backup task started, and `truncated_to` the
-    truncation point of its migrations. Raise CorruptionError if a file is corrupt or the log has no
-    such range, and StorageError if the storage fails.
+    truncation point of its migrations. A log without a checkpoint ends at `end_of_files`. Raise
+    CorruptionError if a file is corrupt or the log has no such range, and StorageError if the
+    storage fails.
     """
     start_ts = max(task_start_ts, truncated_to, read_truncation(backup_dir))
     checkpoints = read_store_checkpoints(storage, backup_dir)
     # A task has written nothing before its first flush.
-    if not checkpoints and list_log_folders(storage, backup_dir, LOG_DATA_FOLDER):
+    if not any(checkpoints.values()) and list_log_folders(storage, backup_dir, LOG_DATA_FOLDER):
+        if (end_ts := end_of_files()) > start_ts:
+            return LogRange(start_ts, end_ts, start_ts > task_start_ts, lacks_checkpoint=True)
         raise CorruptionError(
-            f"{backup_dir.where}: the log backup has no checkpoint in {CHECKPOINT_FOLDER}, so it "
-            "is not known to be complete up to any time; the file is lost, unless the task or a "
-            "copy has just begun",
+            f"{backup_dir.where}: {CHECKPOINT_FOLDER} {NO_CHECKPOINT}, so the log backup is not "
+            "known to be complete up to any time",
             remedy="Try again later, or use another copy",
         )
     end_ts = max([task_start_ts, *checkpoints.values()])
@@ -130,12 +144,6 @@ def read_store_checkpoints(storage: Storage, backup_dir: BackupDir) -> dict[str,
     names = list_log_files(storage, backup_dir, CHECKPOINT_FOLDER)
     files = {name: _read_small(backup_dir, name) for name in names if name.endswith(".ts")}
     intact = {name: data for name, data in files.items() if len(data) == _CHECKPOINT_SIZE}
-    if files and not intact:
-        name, data = min(files.items())
-        raise CorruptionError(
-            f"{backup_dir.where}: the checkpoint file {name} has {len(data)} bytes instead of 8; "
-            "the log backup is corrupt"
-        )
     return {
         name.rpartition("/")[2].removesuffix(".ts"): int.from_bytes(intact.get(name, b""), "little")
         for name in files
