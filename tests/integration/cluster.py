@@ -207,6 +207,14 @@ class Cluster:
     def replace_store(self, old: str, new: str) -> None:
         """Have `start` start an empty store at a new address instead of a stopped one."""
         self.store_names[self.store_names.index(old)] = new
+        self._prepare_store(new)
+
+    def add_store(self, name: str) -> None:
+        """Have `start` start a further, empty store."""
+        self.store_names.append(name)
+        self._prepare_store(name)
+
+    def _prepare_store(self, new: str) -> None:
         self.stores = [self.home / name for name in self.store_names]
         for ports in (self._ports, self._second_ports):
             taken = {*self._ports.values(), *self._second_ports.values()}

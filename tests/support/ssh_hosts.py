@@ -111,12 +111,25 @@ class SshHosts:
                     "data_dir": str(store),
                 }
             )
+        self._write_topology()
+        return server.get_port()
+
+    def mark_offline(self, store: Path) -> None:
+        """Mark a store in meta.yaml, as `tiup cluster scale-in` does."""
+        next(each for each in self._instances if each["data_dir"] == str(store))["offline"] = True
+        self._write_topology()
+
+    def remove(self, store: Path) -> None:
+        """Remove a store from meta.yaml, as `tiup cluster prune` does."""
+        self._instances = [each for each in self._instances if each["data_dir"] != str(store)]
+        self._write_topology()
+
+    def _write_topology(self) -> None:
         meta = {"user": USER, "topology": {"tikv_servers": self._instances}}
         if self.pd_ports:
             pds = [{"host": "127.0.0.1", "client_port": port} for port in self.pd_ports]
             meta["topology"]["pd_servers"] = pds
         (self.cluster_dir / "meta.yaml").write_text(yaml.safe_dump(meta))
-        return server.get_port()
 
     def hide(self, directory: Path) -> None:
         """Give each command on the hosts an empty file system in place of `directory`.

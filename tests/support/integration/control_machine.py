@@ -41,7 +41,7 @@ class ControlMachine:
             timeout=self.patience,
         )
         print(f"$ {line}\n{done.stdout}{done.stderr}")
-        assert done.returncode == code
+        assert code in (None, done.returncode)
         return done
 
     def follow(self, heading, target=None):
