@@ -9,8 +9,9 @@ from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.restore import plan
 from bkctl.restore.cluster import load
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.tidb import backed_up_tables
+from bkctl.restore.tidb import backed_up_tables, rewrite_worker
 from bkctl.restore.tidb import load as table_load
+from bkctl.restore.tidb import verify as table_verify
 from bkctl.tidb.rewrite import id_mapping
 from bkctl.tidb.rewrite.rewrite_rows import RowIds
 from examples.make_store import END_TS, MID_TS
@@ -79,8 +80,11 @@ def test_an_error_that_cancels_in_the_checksum(made, tmp_path, monkeypatch):
 @pytest.mark.parametrize("is_logged", [False, True], ids=["ingestion", "transactions"])
 @pytest.mark.parametrize("bug", [None, *OF_TABLES])
 def test_a_bug_in_a_restore_of_tables(made, tmp_path, monkeypatch, bug, is_logged):
+    monkeypatch.setattr(table_verify, "_SAMPLED_PAIRS", 2)
     if bug:
         plant(monkeypatch, *OF_TABLES[bug])
+    else:
+        monkeypatch.delattr(table_verify.Comparison, "read_back")
     if is_logged:
         monkeypatch.setattr(type(INGEST_RACE), "version_among", lambda self, stores: "8.5.3")
         monkeypatch.delattr(Loader, "load_all")
@@ -89,3 +93,39 @@ def test_a_bug_in_a_restore_of_tables(made, tmp_path, monkeypatch, bug, is_logge
         is_named = {("shop", "orders"), ("shop", "by_id")} <= tidb.tables.keys()
     assert (done.code, is_named) == ((5, False) if bug else (0, True)), done.stdout + done.stderr
     assert bug or "120 key-value pairs, matching" in done.stdout
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda batch: batch.slice(0, max(4, len(batch) - 1)),
+        lambda batch: replace(batch, values=ByteStrings.of(batch.values.tolist()[::-1])),
+        lambda batch: replace(batch, values=ByteStrings.of([*batch.values.tolist()[:-1], b"?"])),
+    ],
+    ids=["the last pair is lost", "values are exchanged", "the last value is changed"],
+)
+def test_a_bug_between_the_rewriter_and_tikv(made, tmp_path, monkeypatch, spoil):
+    write = rewrite_worker._write
+    monkeypatch.setattr(table_verify, "_SAMPLED_PAIRS", 2)
+    monkeypatch.setattr(
+        rewrite_worker, "_write", lambda host, job, batches: write(host, job, map(spoil, batches))
+    )
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        done = restore_tables(made, cluster, sql, "--filter", "shop.orders")
+    assert (done.code, "differ from the backup" in done.stdout + done.stderr) == (5, True)
+
+
+@pytest.mark.parametrize("option", ["--verify", "--no-verify"])
+def test_a_table_that_is_truncated_after_its_load(made, tmp_path, monkeypatch, option):
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+
+        def truncate(_):
+            (name,) = tidb.tables
+            tidb._forget(*name)
+            tidb._create_table(*name)
+
+        plant(monkeypatch, table_load.TableLoader, "load", truncate)
+        done = restore_tables(made, cluster, sql, "--filter", "shop.orders", option)
+    assert (done.code, "truncated or replaced" in done.stdout + done.stderr) == (5, True)
+    checks = [e for e in sql.statements if e.startswith(("ADMIN CHECK", "SELECT COUNT"))]
+    assert len(checks) == (option == "--verify")

@@ -104,8 +104,8 @@ class Importer:
     ) -> None:
         self._stores = stores
         self._api_version = api_version
-        self._take = take
-        self._guard = guard
+        self.take = take
+        self.guard = guard
 
     def put(self, region: Region, parts: Sequence[SstPart], deadline: Deadline) -> None:
         """Upload files whose keys are all in `region`, and ingest them together, until `deadline`.
@@ -165,7 +165,7 @@ class Importer:
         """
 
         def call(request: import_service_pb2.MultiIngestRequest, timeout: float) -> Any:
-            left = self._guard() - time.monotonic()
+            left = self.guard() - time.monotonic()
             return store.importer.MultiIngest(request, timeout=max(0.0, min(timeout, left)))
 
         return call
@@ -204,7 +204,7 @@ class Importer:
         passed to the `take` callback.
         """
         for tries in range(_UPLOADS):
-            take = self._take if is_first and not tries else None
+            take = self.take if is_first and not tries else None
             problem = self._send(store_id, meta, part, take, deadline)
             # After a lost response the file exists, and a store keeps only complete files.
             if not problem or (tries and "FileExists" in problem):

@@ -166,12 +166,19 @@ class TxnLockNotFound(_message.Message):
     key: bytes
     def __init__(self, key: _Optional[bytes] = ...) -> None: ...
 
+class AlreadyExist(_message.Message):
+    __slots__ = ("key",)
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    def __init__(self, key: _Optional[bytes] = ...) -> None: ...
+
 class KeyError(_message.Message):
-    __slots__ = ("locked", "retryable", "abort", "conflict", "commit_ts_expired", "txn_not_found", "primary_mismatch", "txn_lock_not_found")
+    __slots__ = ("locked", "retryable", "abort", "conflict", "already_exist", "commit_ts_expired", "txn_not_found", "primary_mismatch", "txn_lock_not_found")
     LOCKED_FIELD_NUMBER: _ClassVar[int]
     RETRYABLE_FIELD_NUMBER: _ClassVar[int]
     ABORT_FIELD_NUMBER: _ClassVar[int]
     CONFLICT_FIELD_NUMBER: _ClassVar[int]
+    ALREADY_EXIST_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TS_EXPIRED_FIELD_NUMBER: _ClassVar[int]
     TXN_NOT_FOUND_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_MISMATCH_FIELD_NUMBER: _ClassVar[int]
@@ -180,11 +187,12 @@ class KeyError(_message.Message):
     retryable: str
     abort: str
     conflict: WriteConflict
+    already_exist: AlreadyExist
     commit_ts_expired: CommitTsExpired
     txn_not_found: TxnNotFound
     primary_mismatch: PrimaryMismatch
     txn_lock_not_found: TxnLockNotFound
-    def __init__(self, locked: _Optional[_Union[LockInfo, _Mapping]] = ..., retryable: _Optional[str] = ..., abort: _Optional[str] = ..., conflict: _Optional[_Union[WriteConflict, _Mapping]] = ..., commit_ts_expired: _Optional[_Union[CommitTsExpired, _Mapping]] = ..., txn_not_found: _Optional[_Union[TxnNotFound, _Mapping]] = ..., primary_mismatch: _Optional[_Union[PrimaryMismatch, _Mapping]] = ..., txn_lock_not_found: _Optional[_Union[TxnLockNotFound, _Mapping]] = ...) -> None: ...
+    def __init__(self, locked: _Optional[_Union[LockInfo, _Mapping]] = ..., retryable: _Optional[str] = ..., abort: _Optional[str] = ..., conflict: _Optional[_Union[WriteConflict, _Mapping]] = ..., already_exist: _Optional[_Union[AlreadyExist, _Mapping]] = ..., commit_ts_expired: _Optional[_Union[CommitTsExpired, _Mapping]] = ..., txn_not_found: _Optional[_Union[TxnNotFound, _Mapping]] = ..., primary_mismatch: _Optional[_Union[PrimaryMismatch, _Mapping]] = ..., txn_lock_not_found: _Optional[_Union[TxnLockNotFound, _Mapping]] = ...) -> None: ...
 
 class KvPair(_message.Message):
     __slots__ = ("error", "key", "value")
@@ -467,7 +475,7 @@ class Mutation(_message.Message):
     def __init__(self, op: _Optional[_Union[Op, str]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ...) -> None: ...
 
 class PrewriteRequest(_message.Message):
-    __slots__ = ("context", "mutations", "primary_lock", "start_version", "lock_ttl", "txn_size", "min_commit_ts")
+    __slots__ = ("context", "mutations", "primary_lock", "start_version", "lock_ttl", "txn_size", "min_commit_ts", "try_one_pc")
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     MUTATIONS_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_LOCK_FIELD_NUMBER: _ClassVar[int]
@@ -475,6 +483,7 @@ class PrewriteRequest(_message.Message):
     LOCK_TTL_FIELD_NUMBER: _ClassVar[int]
     TXN_SIZE_FIELD_NUMBER: _ClassVar[int]
     MIN_COMMIT_TS_FIELD_NUMBER: _ClassVar[int]
+    TRY_ONE_PC_FIELD_NUMBER: _ClassVar[int]
     context: Context
     mutations: _containers.RepeatedCompositeFieldContainer[Mutation]
     primary_lock: bytes
@@ -482,15 +491,38 @@ class PrewriteRequest(_message.Message):
     lock_ttl: int
     txn_size: int
     min_commit_ts: int
-    def __init__(self, context: _Optional[_Union[Context, _Mapping]] = ..., mutations: _Optional[_Iterable[_Union[Mutation, _Mapping]]] = ..., primary_lock: _Optional[bytes] = ..., start_version: _Optional[int] = ..., lock_ttl: _Optional[int] = ..., txn_size: _Optional[int] = ..., min_commit_ts: _Optional[int] = ...) -> None: ...
+    try_one_pc: bool
+    def __init__(self, context: _Optional[_Union[Context, _Mapping]] = ..., mutations: _Optional[_Iterable[_Union[Mutation, _Mapping]]] = ..., primary_lock: _Optional[bytes] = ..., start_version: _Optional[int] = ..., lock_ttl: _Optional[int] = ..., txn_size: _Optional[int] = ..., min_commit_ts: _Optional[int] = ..., try_one_pc: _Optional[bool] = ...) -> None: ...
 
 class PrewriteResponse(_message.Message):
-    __slots__ = ("region_error", "errors")
+    __slots__ = ("region_error", "errors", "one_pc_commit_ts", "exec_details_v2")
     REGION_ERROR_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
+    ONE_PC_COMMIT_TS_FIELD_NUMBER: _ClassVar[int]
+    EXEC_DETAILS_V2_FIELD_NUMBER: _ClassVar[int]
     region_error: _errorpb_pb2.Error
     errors: _containers.RepeatedCompositeFieldContainer[KeyError]
-    def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., errors: _Optional[_Iterable[_Union[KeyError, _Mapping]]] = ...) -> None: ...
+    one_pc_commit_ts: int
+    exec_details_v2: ExecDetailsV2
+    def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., errors: _Optional[_Iterable[_Union[KeyError, _Mapping]]] = ..., one_pc_commit_ts: _Optional[int] = ..., exec_details_v2: _Optional[_Union[ExecDetailsV2, _Mapping]] = ...) -> None: ...
+
+class ExecDetailsV2(_message.Message):
+    __slots__ = ("write_detail",)
+    WRITE_DETAIL_FIELD_NUMBER: _ClassVar[int]
+    write_detail: WriteDetail
+    def __init__(self, write_detail: _Optional[_Union[WriteDetail, _Mapping]] = ...) -> None: ...
+
+class WriteDetail(_message.Message):
+    __slots__ = ("store_batch_wait_nanos", "apply_batch_wait_nanos", "apply_write_leader_wait_nanos", "throttle_nanos")
+    STORE_BATCH_WAIT_NANOS_FIELD_NUMBER: _ClassVar[int]
+    APPLY_BATCH_WAIT_NANOS_FIELD_NUMBER: _ClassVar[int]
+    APPLY_WRITE_LEADER_WAIT_NANOS_FIELD_NUMBER: _ClassVar[int]
+    THROTTLE_NANOS_FIELD_NUMBER: _ClassVar[int]
+    store_batch_wait_nanos: int
+    apply_batch_wait_nanos: int
+    apply_write_leader_wait_nanos: int
+    throttle_nanos: int
+    def __init__(self, store_batch_wait_nanos: _Optional[int] = ..., apply_batch_wait_nanos: _Optional[int] = ..., apply_write_leader_wait_nanos: _Optional[int] = ..., throttle_nanos: _Optional[int] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
     __slots__ = ("context", "start_version", "keys", "commit_version")

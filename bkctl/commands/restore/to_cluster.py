@@ -97,8 +97,8 @@ class IntoCluster(OptionGroup, frozen=True):
         option(
             "--verify/--no-verify",
             help=(
-                "With --pd or --tidb, compare the restored data with the backup. Default: wherever "
-                "no client can have written to it."
+                "With --pd or --tidb, compare the restored data with the backup, and with --tidb "
+                "also the indexes with the rows. Default: wherever no client can have written."
             ),
         ),
     ] = None

@@ -62,23 +62,28 @@ def as_step(step: str, advance: Advance, share: Callable[[], float]) -> Advance:
 class RangeCounter:
     """Reports the progress of a pass over key ranges, each given by the sizes of its files.
 
-    Ranges can share a file, which is done with the last of them.
+    Ranges can share a file. Each counts as an equal part of its bytes.
     """
 
     def __init__(self, step: str, ranges: Iterable[Mapping[Any, int]], advance: Advance) -> None:
-        self._users, sizes, self._done, self._total = Counter[object](), dict[object, int](), 0.0, 0
+        self._users, sizes, self._ranges = Counter[object](), dict[object, int](), 0
         for files in ranges:
             self._users.update(files.keys())
             sizes.update(files)
-            self._total += RANGE_COST
-        self._total += sum(sizes.values())
-        self._left = self._users.copy()
-        advance = as_step(step, advance, lambda: self._done / max(1, self._total))
-        self._files = FileCounter(len(sizes), sum(sizes.values()), advance)
-        self._files.add()
+            self._ranges += 1
+        self._left, self._advance, self._done = self._users.copy(), advance, 0
+        self._progress = FetchProgress(0, len(sizes), 0, sum(sizes.values()), step, 0.0)
+        advance(self._progress)
 
     def add(self, files: Mapping[Any, int]) -> None:
         """Count one of the ranges as done."""
-        self._left.subtract(files.keys())
-        self._done += RANGE_COST + sum(size / self._users[name] for name, size in files.items())
-        self._files.add(*(size for name, size in files.items() if not self._left[name]))
+        before, self._done = self._progress, self._done + 1
+        count, size = before.files, before.size
+        for name, own in files.items():
+            users, left = self._users[name], self._left[name] - 1
+            self._left[name], count = left, count + (not left)
+            size += own * (left + 1) // users - own * left // users
+        total = before.total_size + RANGE_COST * self._ranges
+        share = (size + RANGE_COST * self._done) / total
+        self._progress = replace(before, files=count, size=size, share=share)
+        self._advance(self._progress)

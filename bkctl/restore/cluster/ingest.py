@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.clients.ingest.importing import Guard, Importer, SstPart
+from bkctl.clients.kv.one_phase import OnePhaseWriter
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
@@ -55,6 +56,11 @@ class Loader(Struct, frozen=True):
     has_plain_keys: bool
     seconds: float
     cipher: Cipher | None = None
+
+    @property
+    def writer(self) -> OnePhaseWriter:
+        """Writes transactions instead, under the same rate limit, guard and deadline."""
+        return OnePhaseWriter(self.stores, self.seconds, self.importer.take, self.importer.guard)
 
     def load_all(self, files: Sequence[RecordFile], backup_name: str = "") -> None:
         """Ingest the files of one key range together, Region by Region, and delete them.

@@ -42,7 +42,6 @@ from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
-from bkctl.restore.cluster.ingest import throttle
 from bkctl.restore.cluster.ingest_hazards import (
     Hazard,
     find_ingest_bug,
@@ -81,8 +80,6 @@ from bkctl.verdict.notice import Notify, routine
 MOST_KEYS, MOST_BYTES = 50_000, 32 << 20
 """The maximum number of keys and bytes in one transaction."""
 
-# An open transaction delays the checkpoints of all subscribers, so each of several is short.
-_STEP_KEYS, _STEP_BYTES = 8192, 2 << 20
 _RAW_KEYS, _RAW_BYTES = 1024, 1 << 20
 _LOCKS_SECONDS = 60.0
 _TEMPORARY = "bkctl-as-new-"
@@ -491,16 +488,21 @@ class _OverwriteRun:
 
     def _commit_in_steps(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
         """Write the changes in short transactions, and return the last commit timestamp."""
-        fetching, commit_ts = self._request.what.fetching, 0
-        space = Space(self._request, part.stores, is_in_use=True)
-        with self._warn_if_interrupted(), PrivateFolder(_TEMPORARY, fetching.work_dir) as folder:
-            take = throttle(part.stores, folder, fetching.rate_limit)
-            for step, size in _steps(changes):
-                if take is not None:
-                    take(size)
-                space.take(step[0][0], size * LOGGED_COPIES)
-                commit_ts = Transaction(part.stores, self._pd.tso(), step, fetching.jobs).run()
-        return commit_ts
+        request, jobs = self._request, self._request.what.fetching.jobs
+        space, commit_ts = Space(request, part.stores, is_in_use=True), 0
+        running: deque[Future[int]] = deque()
+        with (
+            self._warn_if_interrupted(),
+            PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder,
+            self._pd.threads(jobs, "transaction") as threads,
+        ):
+            write = request.loader(part.stores, self._layout, folder).writer.overwrite
+            for batch in changes:
+                space.take(batch.keys[0], batch.size * LOGGED_COPIES)
+                running.append(threads.submit(write, batch.keys, batch.values, batch.is_deleted))
+                if len(running) >= jobs:
+                    commit_ts = max(commit_ts, running.popleft().result())
+            return max([commit_ts, *(each.result() for each in running)])
 
     def _load(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
         """Ingest the changes as batches of SST files, and return their commit timestamp."""
@@ -612,19 +614,6 @@ def _take_one_transaction(changes: Iterator[PairBatch]) -> tuple[list[BackedUpVe
         if size > MOST_BYTES or len(taken) > MOST_KEYS:
             return taken, False
     return taken, True
-
-
-def _steps(changes: Iterator[PairBatch]) -> Iterator[tuple[list[Change], int]]:
-    """Split changes into short transactions, and yield the changes and the bytes of each."""
-    step, size = list[Change](), 0
-    for each in chained.from_iterable(map(PairBatch.versions, changes)):
-        step.append((each.key, each.value))
-        size += len(each.key) + len(each.value or b"")
-        if size >= _STEP_BYTES or len(step) >= _STEP_KEYS:
-            yield step, size
-            step, size = [], 0
-    if step:
-        yield step, size
 
 
 def _first_key(file: RecordFile) -> bytes:

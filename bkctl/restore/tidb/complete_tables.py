@@ -59,6 +59,8 @@ class TableCompleter:
     `check_seconds` is the time spent in ADMIN CHECK TABLE. `counters` has the definitions of the
     completed tables with the counter values that they must have. `changed` has a message for each
     table whose row count differs because it was in use, under its final name.
+
+    The rows of such a table are always counted, and those of the others if `counts_rows`.
     """
 
     def __init__(
@@ -67,7 +69,11 @@ class TableCompleter:
         tables: NewTables,
         checkpoint: Checkpoint[Progress],
         is_replicated: Callable[[ChosenTable], bool],
+        *,
+        checks_indexes: bool,
+        counts_rows: bool,
     ) -> None:
+        self._checks_indexes, self._counts_rows = checks_indexes, counts_rows
         self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
         self._is_replicated = is_replicated
         self.changed: list[str] = []
@@ -96,7 +102,8 @@ class TableCompleter:
             if problem := self._problem_with(each, record.rows, is_checked=is_checked):
                 return problem
             with self._checkpoint.changing():
-                record.stage = Stage.CHECKED
+                if self._checks_indexes:
+                    record.stage = Stage.CHECKED
                 record.keep_notes(self._tables.notes[each.new_name])
             if not each.table.temp_table_type:
                 self._raise_counters(each, found, children, doubted=has_doubted_counters)
@@ -200,10 +207,11 @@ class TableCompleter:
 
         Return a description of the problem, or an empty string if the table passes.
         """
-        name = self._name(each)
+        name, count, is_in_place = self._name(each), rows, each.new_name in self._tables.in_place
         try:
-            count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}{NO_INDEX}")[0][0])
-            if count != rows and each.new_name in self._tables.in_place:
+            if is_in_place or self._counts_rows:
+                count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}{NO_INDEX}")[0][0])
+            if count != rows and is_in_place:
                 self.changed.append(
                     f"table {each.display_name} has {count:,} rows, but {rows:,} were restored; "
                     "check the rows that other clients wrote to it during the restore"
@@ -211,7 +219,7 @@ class TableCompleter:
             elif count != rows:
                 return f"the restored table has {count:,} rows, but the backup has {rows:,}"
             # TiDB cannot check temporary tables, and stores no rows of them.
-            if not is_checked and not each.table.temp_table_type:
+            if self._checks_indexes and not is_checked and not each.table.temp_table_type:
                 started_at = time.monotonic()
                 try:
                     self._check_in_zone(each)

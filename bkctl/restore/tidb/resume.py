@@ -2,8 +2,8 @@
 
 A temporary table is kept if it has the recorded IDs and definition, and if TiKV finds no commit in
 its loaded rows after the recorded timestamp. Otherwise it is restored again. A write to other keys
-is overwritten by the load, or fails the final row count or ADMIN CHECK TABLE, as does a delete that
-GC has removed.
+is overwritten by the load, or fails the verification or the row count, as does a delete that GC has
+removed.
 """
 
 from __future__ import annotations

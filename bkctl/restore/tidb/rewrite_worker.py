@@ -1,8 +1,9 @@
-"""Rewrites tables under their new IDs in worker processes, and ingests the SST files."""
+"""Rewrites tables under their new IDs in worker processes, and loads and checks them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 
 from msgspec import Struct
 
@@ -12,8 +13,8 @@ from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.tidb.entry_targets import TargetHasher, TargetSums
-from bkctl.restore.tidb.verify import Expectation, Shape
-from bkctl.storage.base import Storage
+from bkctl.restore.tidb.insert import insert
+from bkctl.restore.tidb.verify import Comparison, Outcome
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.user_data import private
 
@@ -27,8 +28,9 @@ class Slice(Struct, frozen=True):
     - `source`: the range as it is in the backup, and its files.
     - `part`: how to rewrite it.
     - `name`, `table_id`: the table's name in the backup, and its ID in the target cluster.
-    - `shape`: if the restore is verified, how to hash the range before it is rewritten.
+    - `comparison`: if the restore is verified, the check of this range.
     - `hasher`: set for a global index and for the rows of its table, which are compared.
+    - `is_logged`: whether it is written in transactions, and not ingested.
 
     It has no partition definitions, because there can be thousands.
     """
@@ -37,8 +39,9 @@ class Slice(Struct, frozen=True):
     part: MovedPart
     name: str
     table_id: int
-    shape: Shape | None = None
+    comparison: Comparison | None = None
     hasher: TargetHasher | None = None
+    is_logged: bool = False
 
 
 class SliceTotals(Struct, frozen=True):
@@ -47,39 +50,20 @@ class SliceTotals(Struct, frozen=True):
     rows: int
     size: int
     targets: TargetSums
-    expected: Expectation | None = None
+    outcome: Outcome | None = None
 
 
 def load_slices(host: HostContext, slices: Sequence[Slice]) -> list[SliceTotals]:
-    """Rewrite backed-up key ranges with new table IDs, ingest them, and return their totals."""
-
-    def write(batches: Iterator[PairBatch]) -> None:
-        # The commit timestamp is taken late, because a backup of the target cluster between that
-        # timestamp and the ingestion would miss the records.
-        ts = host.loader.stores.pd.tso()
-        for files in write_records(batches, ts, host.folder, cipher=host.loader.cipher):
-            host.loader.load_all(files)
-
-    return [move_slice(each, host.storage, write) for each in slices]
+    """Rewrite backed-up key ranges with new table IDs, load them, and return their totals."""
+    return [_load(host, each) for each in slices]
 
 
-def move_slice(
-    job: Slice, storage: Storage, write: Callable[[Iterator[PairBatch]], None]
-) -> SliceTotals:
-    """Read a backed-up key range, replace its table and index IDs, and pass the data to `write`.
-
-    `write` must consume all batches. Return the range's row count and size.
-    """
+def _load(host: HostContext, job: Slice) -> SliceTotals:
     heartbeat.note(f"table {private(job.name)}")
     part, pairs, size, targets = job.part, 0, 0, TargetSums()
     step = _WORKING_BYTES // (part.memory_per_pair + 1) + 1
 
-    found: list[Expectation] = []
-    batches = (
-        job.shape.read(job.source, storage, found) if job.shape else job.source.batches(storage)
-    )
-
-    def moved() -> Iterator[PairBatch]:
+    def moved(batches: Iterable[PairBatch]) -> Iterator[PairBatch]:
         nonlocal pairs, size, targets
         for batch in batches:
             pairs, size = pairs + len(batch), size + batch.size
@@ -91,6 +75,21 @@ def move_slice(
                     targets += job.hasher.sums(new)
                 yield new
 
+    write, outcome = partial(_write, host, job), None
     with bugs.in_range(job.source.keys.start_key, job.source.keys.end_key):
-        write(moved())
-    return SliceTotals(pairs if part.has_rows else 0, size, targets, *found)
+        if job.comparison is None:
+            write(moved(job.source.batches(host.storage)))
+        else:
+            outcome = job.comparison.around(host, moved, write)
+    return SliceTotals(pairs if part.has_rows else 0, size, targets, outcome)
+
+
+def _write(host: HostContext, job: Slice, batches: Iterable[PairBatch]) -> None:
+    loader = host.loader
+    if job.is_logged:
+        insert(loader.writer, job.name, batches)
+        return
+    # The commit timestamp is taken late, because a backup of the target cluster between that
+    # timestamp and the ingestion would miss the records.
+    for files in write_records(batches, loader.stores.pd.tso(), host.folder, cipher=loader.cipher):
+        loader.load_all(files)

@@ -5,8 +5,8 @@
              find out what can be kept of an earlier run, and what the cluster's subscribers need
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest or insert them
-5. verify    compare the new tables with the backup, unless clients may have written to them
-6. finish    have TiDB check the indexes, count the rows, set the statistics, and rename the tables
+5. verify    compare each loaded range with the backup, unless clients may have written to it
+6. finish    have TiDB check the indexes, set the statistics, and rename the tables
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them. It
 also rebuilds a global index whose entries turn out to name the wrong partitions.
@@ -371,22 +371,14 @@ class _TableRestore:
             created = self._create()
             if self._tables.in_place:  # No temporary name shows that they are being loaded.
                 self._mark_as_loaded(created, is_finished=False)
-            guard, permit = self._checkpoint.guard, self._checkpoint.permit
+            permit = self._checkpoint.permit
             is_in_use = has_other_tables(self._pd, {each.id for each in self._records.values()})
             workers = self._hosts or LocalWork(
                 into, pool, self._pd.cluster_id, LAYOUT, permit, is_in_use
             )
             verifier = self._verifier(created)
             loader = TableLoader(
-                into,
-                self._plan,
-                self._stores,
-                workers,
-                guard,
-                self._warn,
-                advance,
-                self._space,
-                verifier,
+                into, self._plan, self._stores, workers, self._warn, advance, self._space, verifier
             )
             load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
             if verifier is not None:
@@ -545,8 +537,14 @@ class _TableRestore:
 
     def _complete_tables(self, created: dict[TableName, Table]) -> None:
         """Have TiDB complete and check the loaded tables. Failures are recorded per table."""
+        verifies = self._request.into.read_back is not False
         completer = TableCompleter(
-            self._sql, self._tables, self._checkpoint, self._methods.is_replicated
+            self._sql,
+            self._tables,
+            self._checkpoint,
+            self._methods.is_replicated,
+            checks_indexes=verifies,
+            counts_rows=self._continues and not verifies,
         )
         with sql_phase("looking for foreign keys that refer to the restored tables"):
             children = find_live_children(self._pd, self._tables.remaining)
@@ -562,6 +560,9 @@ class _TableRestore:
             elif name in completer.counters:
                 self._note_next_id(each, completer.counters[name])
         completed = self._read_created()
+        for name, found in completed.items():
+            if physical_ids(found) != physical_ids(created[name]):
+                self._problems[name] = "another client has truncated or replaced the table"
         self._set_statistics(completed)
         self._count_orphans([*children, *references_to_live_parents(self._tables)])
         self._check_seconds, self._changed = completer.check_seconds, completer.changed

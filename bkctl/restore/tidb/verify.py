@@ -5,8 +5,10 @@ after their prefix, and of the rows' decoded columns. A row that was already cor
 is compared as bytes. Index values can contain IDs, so they are compared only if those are
 unchanged; ADMIN CHECK TABLE compares them with the rows in any case.
 
-The backup's side is computed while the loader reads it, if that reads exactly the same files and
-keys. Any other range is downloaded again. `file_audit` checks the reader that both use.
+A range is compared in the job that loads it, if that reads exactly the same files and keys. The job
+hashes the pairs before and after they are rewritten, and TiKV's checksum must be that of the
+rewritten ones. Any other range, and one that seems to differ, is downloaded again and read back.
+`file_audit` checks the reader of the backup.
 """
 
 from __future__ import annotations
@@ -14,17 +16,20 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from itertools import pairwise
+from itertools import islice, pairwise
 
 import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.kv.reading import pages_at
+from bkctl.clients.checksum import Checksums, Sums
+from bkctl.clients.kv.reading import pages_at, pairs_of
+from bkctl.clients.pacing import Pacing
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.errors import ClusterError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.process import heartbeat
@@ -33,11 +38,10 @@ from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
-from bkctl.restore.cluster.verify import VERIFYING
+from bkctl.restore.cluster.verify import VERIFYING, sums_of
 from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.tidb.file_audit import FileCheck, Reading, audited, check_files, unproven_files
-from bkctl.storage.base import Storage
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.meta_reader import TableInfo
@@ -48,6 +52,8 @@ from bkctl.tidb.values.encode_default import with_read_time
 from bkctl.tidb.values.supported_features import read_known_model
 from bkctl.tidb.values.table_decoder import TableRows
 from bkctl.user_data import private
+
+_SAMPLED_PAIRS = 64
 
 _Column = tuple[int | str, ByteStrings, Mask | bool]
 """The name of a hash, the strings to add to it, and which of them are NULL."""
@@ -60,10 +66,11 @@ class Digest(Struct, frozen=True):
     sha256: bytes
 
 
-class Expectation(Struct, frozen=True):
-    """The digest of a range of the backup, and what was read for it."""
+class Outcome(Struct, frozen=True):
+    """The number of pairs in a loaded range, how they differ from the backup, and what was read."""
 
-    digest: Digest
+    pairs: int
+    problem: str
     reading: Reading
 
 
@@ -87,14 +94,6 @@ class Shape(Struct, frozen=True):
             yield batch
         named = sorted(f"{name!a}{each.hexdigest()}" for name, each in hashes.items())
         found.append(Digest(pairs, hashlib.sha256("".join(named).encode()).digest()))
-
-    def read(
-        self, source: ChainExcerpt, storage: Storage, found: list[Expectation]
-    ) -> Iterator[PairBatch]:
-        """Yield the batches of `source`, and append the result to `found` after the last one."""
-        reading, digests = Reading(), list[Digest]()
-        yield from self.hashing(audited(source, storage, reading), digests)
-        found.append(Expectation(digests[0], reading))
 
     def digest(self, batches: Iterable[PairBatch]) -> Digest:
         """Return the digest of all `batches`."""
@@ -137,10 +136,11 @@ class _Part(Struct, frozen=True):
     new: Shape
 
 
-class _Comparison(Struct, frozen=True):
+class Comparison(Struct, frozen=True):
+    """Compares one key range of the backup with the cluster."""
+
     part: _Part
     source: ChainExcerpt
-    expected: Expectation | None
 
     @property
     def bounds(self) -> tuple[bytes, bytes]:
@@ -149,31 +149,83 @@ class _Comparison(Struct, frozen=True):
         start, end = (new.prefix + key[len(old.prefix) :] for key in (keys.start_key, keys.end_key))
         return start, new.end if keys.end_key == old.end else end
 
-    def run(self, host: HostContext) -> tuple[int, str, Reading]:
-        known = [self.expected] if self.expected else []
-        if not known:
-            deque(self.part.old.read(self.source, host.storage, known), maxlen=0)
-        pairs, problem = self._difference(host, known[0].digest)
-        if not known[0].reading.is_merged:
-            problem = f"the {self.part.label} are not the newest versions in the backup's files"
-        return pairs, problem, known[0].reading
+    def around(
+        self,
+        host: HostContext,
+        rewrite: Callable[[Iterable[PairBatch]], Iterable[PairBatch]],
+        write: Callable[[Iterable[PairBatch]], None],
+    ) -> Outcome:
+        """Pass the range through the loader's two steps, and compare the result with the backup."""
+        old, new = self.part.old, self.part.new
+        if _stores_alike(old.table, new.table):
+            old, new = replace(old, table=None), replace(new, table=None)
+        reading, digests, written = Reading(), list[Digest](), Sums()
+        sample: list[tuple[bytes, bytes]] = []
 
-    def _difference(self, host: HostContext, expected: Digest) -> tuple[int, str]:
-        """Return the number of pairs in the cluster, and how they differ from the backup, or ""."""
-        part, pd = self.part, host.loader.stores.pd
+        def summed(batches: Iterable[PairBatch]) -> Iterator[PairBatch]:
+            nonlocal written
+            for batch in batches:
+                if not written.kvs:
+                    some = batch.slice(0, _SAMPLED_PAIRS)
+                    sample.extend(zip(some.keys.tolist(), some.values.tolist(), strict=True))
+                written += sums_of([batch])
+                yield batch
+
+        before = old.hashing(audited(self.source, host.storage, reading), digests)
+        write(summed(new.hashing(rewrite(before), digests)))
+        is_equal = len(digests) == 2 and digests[0] == digests[1] and reading.is_merged
+        if is_equal and self._cluster_has(host, written, sample):
+            return Outcome(written.kvs, "", reading)
+        return self.read_back(host)
+
+    def _cluster_has(
+        self, host: HostContext, sums: Sums, sample: list[tuple[bytes, bytes]]
+    ) -> bool:
+        """Return whether the range has these `sums`, and starts with the `sample`.
+
+        An error in every pair can cancel in a checksum, but it shows in the sample.
+        """
+        pd, keys = host.loader.stores.pd, KeySet.of([KeyRange(*self.bounds)])
+        stores, ts = StoreClient(pd, is_background=True), pd.tso()
+        pairs = pairs_of(pages_at(stores, ts, *self.bounds))
+        if [*islice(pairs, len(sample))] != sample:
+            return False
+        if sums.kvs == len(sample):
+            return next(pairs, None) is None
+        try:
+            return Checksums(stores, ts, Pacing(), check=heartbeat.beat).of(keys) == sums
+        except ClusterError:  # The range is read back instead.
+            return False
+
+    def read_back(self, host: HostContext) -> Outcome:
+        """Read the range from the backup and from the cluster, and compare the two."""
+        part, pd, reading = self.part, host.loader.stores.pd, Reading()
+        expected = part.old.digest(audited(self.source, host.storage, reading))
         pages = pages_at(StoreClient(pd, is_background=True), pd.tso(), *self.bounds)
-        found = part.new.digest(PairBatch.of_columns(*page) for page in pages)
-        if found == expected:
-            return found.pairs, ""
-        how = f"{found.pairs:,} instead of {expected.pairs:,}"
-        how = "other values" if found.pairs == expected.pairs else how
-        return found.pairs, f"the {part.label} differ from the backup: a key range has {how}"
+        found, problem = part.new.digest(PairBatch.of_columns(*page) for page in pages), ""
+        if not reading.is_merged:
+            problem = f"the {part.label} are not the newest versions in the backup's files"
+        elif found != expected:
+            how = f"{found.pairs:,} instead of {expected.pairs:,}"
+            how = "other values" if found.pairs == expected.pairs else how
+            problem = f"the {part.label} differ from the backup: a key range has {how}"
+        return Outcome(found.pairs, problem, reading)
 
 
-def _compare(
-    host: HostContext, comparisons: Sequence[_Comparison]
-) -> list[tuple[int, str, Reading]]:
-    return [each.run(host) for each in comparisons]
+def _stores_alike(old: Table | None, new: Table | None) -> bool:
+    """Return whether the rows of two tables need not be decoded, because equal bytes are enough."""
+    if old is None or new is None or old.max_col_id > len(old.cols or ()):
+        return False
+    ours, theirs = (
+        [(e.name.folded, e.id, e.is_virtual) for e in one.columns] for one in (old, new)
+    )
+    columns = *old.columns, *new.columns
+    has_defaults = any((e.origin_default, e.origin_default_bit) != (None, None) for e in columns)
+    return ours == theirs and old.pk_is_handle == new.pk_is_handle and not has_defaults
+
+
+def _read_back(host: HostContext, comparisons: Sequence[Comparison]) -> list[Outcome]:
+    return [each.read_back(host) for each in comparisons]
 
 
 class TableVerifier:
@@ -185,7 +237,7 @@ class TableVerifier:
         self._end_ts = chain.backups[-1].meta.end_version
         self._partitions = what.tables.partitions if what.tables else ()
         self._parts: dict[TablePart, _Part] = {}
-        self._known: dict[KeyRange, Expectation] = {}
+        self._compared, self._read = set[KeyRange](), Reading()
         self.problems: dict[TableName, str] = {}
         self.pairs = 0
 
@@ -216,44 +268,45 @@ class TableVerifier:
                     name, label, *(Shape(e, None, is_same) for e in parts)
                 )
 
-    def shape_of(self, source: ChainExcerpt) -> Shape | None:
-        """Return how to hash what the loader reads, or None if that is of no use."""
+    def comparison_of(self, source: ChainExcerpt) -> Comparison | None:
+        """Return the comparison for the job that loads `source`, or None if that is of no use."""
         own = part_of(source.keys.start_key)
         part = self._parts.get(own) if own else None
-        return part.old if part and source == self._excerpts.of(source.keys) else None
+        is_usable = part and source == self._excerpts.of(source.keys)
+        return Comparison(part, source) if part and is_usable else None
 
-    def remember(self, keys: KeyRange, expected: Expectation) -> None:
-        """Keep the digest of a range of the backup, so that `run` need not download it."""
-        self._known[keys] = expected
+    def note(self, comparison: Comparison, outcome: Outcome) -> None:
+        """Take in the outcome of a range, which `run` then need not compare."""
+        self._compared.add(comparison.source.keys)
+        self._read.add(outcome.reading)
+        self.pairs += outcome.pairs
+        if outcome.problem:
+            self.problems.setdefault(comparison.part.table, outcome.problem)
 
     def run(self, workers: Workers, borders: Sequence[bytes], advance: Advance) -> None:
-        """Compare all tables, in ranges between the sorted keys `borders` of the backup."""
-        ranges, read = [], Reading()
+        """Compare the remaining ranges between the sorted keys `borders` of the backup."""
+        ranges = []
         for own, part in self._parts.items():
             cuts = borders[bisect_right(borders, own.prefix) : bisect_left(borders, own.end)]
-            ranges += [(part, KeyRange(*each)) for each in pairwise((own.prefix, *cuts, own.end))]
+            spans = (KeyRange(*each) for each in pairwise((own.prefix, *cuts, own.end)))
+            ranges += [(part, keys) for keys in spans if keys not in self._compared]
 
         def sizes(each: tuple[_Part, KeyRange]) -> Mapping[tuple[str, str], int]:
             return self._excerpts.of(each[1]).file_sizes
 
-        counter = RangeCounter("verifying", map(sizes, ranges), advance)
-        groups = (
-            [
-                _Comparison(part, self._excerpts.of(keys), self._known.pop(keys, None))
-                for part, keys in some
-            ]
-            for some in in_jobs(ranges, lambda each: sum(sizes(each).values()))
-        )
-        jobs = ((some[0].bounds[0], some) for some in groups)
-        with phase(VERIFYING), closing(workers.run(_compare, jobs)) as results:
-            for comparisons, found in results:
-                for each, (pairs, problem, reading) in zip(comparisons, found, strict=True):
-                    counter.add(each.source.file_sizes)
-                    read.add(reading)
-                    self.pairs += pairs
-                    if problem:
-                        self.problems.setdefault(each.part.table, problem)
-        self._check_files(workers, read)
+        if ranges:
+            counter = RangeCounter("verifying", map(sizes, ranges), advance)
+            groups = (
+                [Comparison(part, self._excerpts.of(keys)) for part, keys in some]
+                for some in in_jobs(ranges, lambda each: sum(sizes(each).values()))
+            )
+            jobs = ((some[0].bounds[0], some) for some in groups)
+            with phase(VERIFYING), closing(workers.run(_read_back, jobs)) as results:
+                for comparisons, outcomes in results:
+                    for each, outcome in zip(comparisons, outcomes, strict=True):
+                        counter.add(each.source.file_sizes)
+                        self.note(each, outcome)
+        self._check_files(workers, self._read)
 
     def _check_files(self, workers: Workers, read: Reading) -> None:
         parts = sorted(self._parts, key=lambda each: each.prefix)

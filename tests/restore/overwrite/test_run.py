@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from bkctl.clients.kv import one_phase
 from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
@@ -209,7 +210,7 @@ def test_a_backup_of_another_cluster_causes_a_warning(
 @pytest.mark.parametrize("hazard", ["log backup task 'a'", "TiKV 8.5.3", "does not list"])
 def test_large_changes_take_transactions_where_ingestion_is_unsafe(cluster, monkeypatch, hazard):
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
-    monkeypatch.setattr(as_new, "_STEP_KEYS", 4)
+    monkeypatch.setattr(one_phase, "_MOST_KEYS", 4)
     monkeypatch.setattr(as_new._OverwriteRun, "_load", lambda *_: pytest.fail("ingested"))
     if "log" in hazard:
         cluster.placement.etcd = {

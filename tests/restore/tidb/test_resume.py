@@ -183,7 +183,7 @@ def test_a_point_in_time_is_resumed_only_with_the_same_changes(
         return *ORDERS, "--log", writer.finish(end_ts + 9), "--at", end_ts + 5
 
     logged = with_log(b"logged")
-    failed = site.interrupt(lambda each: "COUNT(*)" in each, *logged)
+    failed = site.interrupt(lambda each: "ADMIN CHECK" in each, *logged)
     assert f"--name all --at {end_ts + 5}" in failed.stderr
     refused = site.restore(*with_log(b"other"), "--resume")
     assert (refused.code, "read other files" in refused.stderr) == (2, True)

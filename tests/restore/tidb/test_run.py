@@ -201,7 +201,7 @@ def test_a_failure_prints_the_sql_that_drops_incomplete_tables(made: Made, tmp_p
     with in_use(made, tmp_path) as (cluster, tidb, sql):
 
         def answer(statement: str) -> Rows:
-            if statement.startswith("SELECT COUNT(*)"):
+            if statement.startswith("ADMIN CHECK"):
                 sql.close_all()
             return tidb.answer(statement)
 

@@ -4,10 +4,11 @@ import threading
 
 import pytest
 
-from bkctl.clients.kv.transaction import Transaction
+from bkctl.clients.kv import one_phase
 from bkctl.errors import ClusterError, UsageError
 from bkctl.restore.tidb import complete_tables, load_methods
 from bkctl.restore.tidb import load as insert
+from tests.support.fake_cluster import writing
 from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.restore.subscribers import FEED, LOG, feed
@@ -60,7 +61,7 @@ def site(made, tmp_path, monkeypatch):
         apply(service, region_id, metas)
 
     monkeypatch.setattr(ImportService, "_apply", watch)
-    monkeypatch.setattr(insert, "_MOST_KEYS", 20)
+    monkeypatch.setattr(one_phase, "_MOST_KEYS", 20)
     with in_use(made, tmp_path) as parts:
         yield (site := Site(made, *parts))
 
@@ -139,9 +140,9 @@ def test_a_large_table_is_ingested_only_while_every_hazard_is_overruled(site, mo
 
 def test_a_slow_load_continues_by_ingestion_as_advised(site, monkeypatch):
     monkeypatch.setattr(load_methods, "MOST_BYTES", 100)
-    site.cluster.placement.etcd, run = LOG, Transaction.run
+    site.cluster.placement.etcd = LOG
     with monkeypatch.context() as patch:
-        patch.setattr(Transaction, "run", lambda *given: (run(*given), lose_store()))
+        patch.setattr(one_phase, "rest_after", lose_store)
         assert site.restore().code == 1
     done = site.restore("--overrule", "log-task")
     assert (done.code, bool(site.ingested)) == (8, True), done.stderr
@@ -195,15 +196,14 @@ def test_a_subscriber_that_begins_during_an_ingestion_needs_attention(site, late
 
 @pytest.mark.parametrize("etcd", [LOG, feed("shop.orders")])
 def test_a_load_is_resumed_after_each_transaction(site, etcd, monkeypatch):
-    site.cluster.placement.etcd, run, keys = etcd, Transaction.run, []
+    site.cluster.placement.etcd, commit, keys = etcd, writing._committed, []
 
-    def run_and_fail(transaction, *check):
-        run(transaction, *check)
-        if check:
-            keys.append(transaction._count)
-            raise ClusterError("the store is gone")
+    def count(request, commit_ts):
+        keys.append(len(request.mutations))
+        return commit(request, commit_ts)
 
-    monkeypatch.setattr(Transaction, "run", run_and_fail)
+    monkeypatch.setattr(writing, "_committed", count)
+    monkeypatch.setattr(one_phase, "rest_after", lambda e: e.one_pc_commit_ts and lose_store())
     done = site.restore()
     while "the store is gone" in done.stderr:
         done = site.restore("--resume")

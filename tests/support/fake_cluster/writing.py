@@ -30,6 +30,7 @@ from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.records import (
     MAX_TS,
     Lock,
+    Write,
     encode_key,
     parse_write,
     split_version,
@@ -58,7 +59,7 @@ class WritingCalls:
         self._calls = Calls(state, store)
 
     def prewrite(self, request: PrewriteRequest, context: grpc.ServicerContext) -> PrewriteResponse:
-        """Handle KvPrewrite, which locks all keys of a request or none."""
+        """Handle KvPrewrite, which locks or commits all keys of a request, or none."""
 
         def work(_drawn: frozenset[Fault]) -> PrewriteResponse:
             keys = [mutation.key for mutation in request.mutations]
@@ -72,7 +73,14 @@ class WritingCalls:
                 try:
                     _lock(ending, request, mutation)
                 except Denied as denied:
+                    if not denied.error.HasField("locked"):
+                        return PrewriteResponse(errors=[denied.error])
                     errors.append(denied.error)
+            if not errors and request.try_one_pc:
+                assert request.mutations, "TiKV panics at an empty one-phase transaction"
+                commit_ts = self._state.now()
+                self._propose(region, [*_committed(request, commit_ts)])
+                return PrewriteResponse(one_pc_commit_ts=commit_ts)
             if not errors:
                 self._propose(region, ending.changes)
             return PrewriteResponse(errors=errors)
@@ -168,10 +176,8 @@ def _lock(ending: Ending, request: PrewriteRequest, mutation: Mutation) -> None:
         raise Denied(kvrpcpb_pb2.KeyError(locked=held.info(raw_key)))
     if held is not None:
         return
-    newest = next(
-        ending.data.scan("write", versioned(raw_key, MAX_TS), versioned(raw_key, 0) + b"\0"), None
-    )
-    if newest is not None:
+    bounds = versioned(raw_key, MAX_TS), versioned(raw_key, 0) + b"\0"
+    if (newest := next(ending.data.scan("write", *bounds), None)) is not None:
         write, commit_ts = parse_write(newest[1]), split_version(newest[0])[1]
         is_rolled_back = commit_ts == start_ts and (write.kind == "R" or write.has_rollback)
         if commit_ts > start_ts or is_rolled_back:
@@ -183,7 +189,11 @@ def _lock(ending: Ending, request: PrewriteRequest, mutation: Mutation) -> None:
                 primary=request.primary_lock,
             )
             raise Denied(kvrpcpb_pb2.KeyError(conflict=conflict, retryable="WriteConflict"))
-    is_put = mutation.op == Op.Put
+    if newest is not None and mutation.op == Op.Insert:
+        kinds = (parse_write(record).kind for _, record in ending.data.scan("write", *bounds))
+        if next((each for each in kinds if each in "PD"), "") == "P":
+            raise Denied(kvrpcpb_pb2.KeyError(already_exist=kvrpcpb_pb2.AlreadyExist(key=raw_key)))
+    is_put = mutation.op != Op.Del
     is_short = is_put and len(mutation.value) <= _SHORT
     lock = Lock(
         "P" if is_put else "D",
@@ -197,3 +207,14 @@ def _lock(ending: Ending, request: PrewriteRequest, mutation: Mutation) -> None:
     ending.changes.append(Change("lock", b"z" + encode_key(raw_key), lock.to_bytes()))
     if is_put and not is_short:
         ending.changes.append(Change("default", versioned(raw_key, start_ts), mutation.value))
+
+
+def _committed(request: PrewriteRequest, commit_ts: int) -> Iterable[Change]:
+    """Yield the records of a one-phase commit."""
+    for each in request.mutations:
+        is_put, start_ts = each.op != Op.Del, request.start_version
+        is_short = is_put and len(each.value) <= _SHORT
+        record = Write("P" if is_put else "D", start_ts, each.value if is_short else None)
+        yield Change("write", versioned(each.key, commit_ts), record.to_bytes())
+        if is_put and not is_short:
+            yield Change("default", versioned(each.key, start_ts), each.value)

@@ -137,7 +137,7 @@ class Site:
 
     def load_orders(self) -> tuple[str, str]:
         """Interrupt the restore of one table after its load, and return its temporary name."""
-        assert self.interrupt(lambda each: "COUNT(*)" in each, *ORDERS).code == 1
+        assert self.interrupt(lambda each: "ADMIN CHECK" in each, *ORDERS).code == 1
         (name,) = self.tidb.tables
         return name
 
