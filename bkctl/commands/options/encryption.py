@@ -65,14 +65,15 @@ class Encryption(OptionGroup, frozen=True):
         Raise UsageError if the options are invalid.
         """
         method, key = self.crypter_method, self.crypter_key
-        key_file, *others = self.crypter_key_file or [None]
+        files = self.crypter_key_file or []
+        key_file = files[0] if files else None
         if method is None and key is None and key_file is None:
             return None
         from bkctl.codec.cipher import make_cipher, with_other_keys
 
         warn = partial(log.warning, "key_file")
         cipher = make_cipher(method, key, key_file, warn)
-        return cipher and with_other_keys(cipher, filter(None, others), warn)
+        return cipher and with_other_keys(cipher, files[1:], warn)
 
     def optional_cipher(self) -> Cipher | None:
         """Return the backup encryption cipher, or None if no usable key is configured.

@@ -42,7 +42,7 @@ def with_comparisons(
     Return its verification result `found`, with the differences added. An empty `names` selects the
     newest backups within the log's time range, and None selects all such backups.
     """
-    if found.log_range is None:
+    if (log_range := found.log_range) is None:
         return found  # The damage has been reported.
     if found.lacks_log_key:  # The signs are all that checks the time after the newest backup.
         reasons, extent = found.not_checked, Extent.INCOMPLETE
@@ -63,6 +63,6 @@ def with_comparisons(
     is_unproven = compared.status in ("differs", "damaged") or compared.extent is Extent.INCOMPLETE
     if found.status == "ok" and is_unproven:
         # The first notice describes the log's range, all of which had seemed restorable.
-        times = f"br log backup from {found.log_range.describe()}"
+        times = f"br log backup from {log_range.describe()}"
         compared = replace(compared, notices=(times, *compared.notices[1:]))
     return replace(compared, seconds=seconds)
