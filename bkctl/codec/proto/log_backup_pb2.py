@@ -22,58 +22,59 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from bkctl.codec.proto import backup_pb2 as bkctl_dot_codec_dot_proto_dot_backup__pb2
 from bkctl.codec.proto import encryptionpb_pb2 as bkctl_dot_codec_dot_proto_dot_encryptionpb__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"bkctl/codec/proto/log_backup.proto\x12\nlog_backup\x1a$bkctl/codec/proto/encryptionpb.proto\"\x99\x01\n\x08Metadata\x12\'\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x18.log_backup.DataFileInfo\x12\x0e\n\x06max_ts\x18\x04 \x01(\x04\x12\x0e\n\x06min_ts\x18\x05 \x01(\x04\x12.\n\x0b\x66ile_groups\x18\x06 \x03(\x0b\x32\x19.log_backup.DataFileGroup\x12\x14\n\x0cmeta_version\x18\x07 \x01(\x05\"V\n\rDataFileGroup\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\'\n\x05parts\x18\x02 \x03(\x0b\x32\x18.log_backup.DataFileInfo\x12\x0e\n\x06length\x18\x06 \x01(\x04\"\xfd\x02\n\x0c\x44\x61taFileInfo\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x19\n\x11number_of_entries\x18\x03 \x01(\x03\x12\x0e\n\x06min_ts\x18\x04 \x01(\x04\x12\x0e\n\x06max_ts\x18\x05 \x01(\x04\x12\x13\n\x0bresolved_ts\x18\x06 \x01(\x04\x12\x11\n\tstart_key\x18\x08 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\t \x01(\x0c\x12\n\n\x02\x63\x66\x18\n \x01(\t\x12\x0c\n\x04type\x18\x0b \x01(\x05\x12\x0f\n\x07is_meta\x18\x0c \x01(\x08\x12\x10\n\x08table_id\x18\r \x01(\x03\x12\x0e\n\x06length\x18\x0e \x01(\x04\x12\x14\n\x0cmin_start_ts\x18\x0f \x01(\x04\x12\x14\n\x0crange_offset\x18\x10 \x01(\x04\x12\x14\n\x0crange_length\x18\x11 \x01(\x04\x12\x18\n\x10\x63ompression_type\x18\x12 \x01(\x05\x12\x32\n\nencryption\x18\x17 \x01(\x0b\x32\x1e.log_backup.FileEncryptionInfo\"\xdf\x01\n\x12\x46ileEncryptionInfo\x12;\n\x13plain_text_data_key\x18\x01 \x01(\x0b\x32\x1c.log_backup.PlainTextDataKeyH\x00\x12\x36\n\x10master_key_based\x18\x02 \x01(\x0b\x32\x1a.log_backup.MasterKeyBasedH\x00\x12.\n\x06method\x18\x03 \x01(\x0e\x32\x1e.encryptionpb.EncryptionMethod\x12\n\n\x02iv\x18\x04 \x01(\x0c\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\x0c\x42\x06\n\x04mode\"\x12\n\x10PlainTextDataKey\"C\n\x0eMasterKeyBased\x12\x31\n\tdata_keys\x18\x01 \x03(\x0b\x32\x1e.encryptionpb.EncryptedContent\"\xc4\x01\n\tMigration\x12\'\n\tedit_meta\x18\x01 \x03(\x0b\x32\x14.log_backup.MetaEdit\x12\x14\n\x0ctruncated_to\x18\x02 \x01(\x04\x12\x32\n\x0b\x63ompactions\x18\x03 \x03(\x0b\x32\x1d.log_backup.LogFileCompaction\x12\x17\n\x0f\x64\x65struct_prefix\x18\x04 \x03(\t\x12\x0f\n\x07version\x18\x06 \x01(\x05\x12\x1a\n\x12ingested_sst_paths\x18\x07 \x03(\t\"\x85\x01\n\x08MetaEdit\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x1d\n\x15\x64\x65lete_physical_files\x18\x02 \x03(\t\x12\x35\n\x14\x64\x65lete_logical_files\x18\x03 \x03(\x0b\x32\x17.log_backup.SpansOfFile\x12\x15\n\rdestruct_self\x18\x04 \x01(\x08\"W\n\x0bSpansOfFile\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x1f\n\x05spans\x18\x02 \x03(\x0b\x32\x10.log_backup.Span\x12\x19\n\x11whole_file_length\x18\x03 \x01(\x04\"&\n\x04Span\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0e\n\x06length\x18\x02 \x01(\x04\"\xcd\x01\n\x11LogFileCompaction\x12\x1a\n\x12\x63ompaction_from_ts\x18\x01 \x01(\x04\x12\x1b\n\x13\x63ompaction_until_ts\x18\x02 \x01(\x04\x12\x11\n\tartifacts\x18\x05 \x01(\t\x12\x16\n\x0e\x61rtifacts_hash\x18\x06 \x01(\x04\x12\x14\n\x0cinput_min_ts\x18\x08 \x01(\x04\x12\x14\n\x0cinput_max_ts\x18\t \x01(\x04\x12(\n generated_cmeta_files_total_size\x18\n \x01(\x04\"Q\n\x15LogFileSubcompactions\x12\x38\n\x0esubcompactions\x18\x01 \x03(\x0b\x32 .log_backup.LogFileSubcompaction\"t\n\x14LogFileSubcompaction\x12\x32\n\x04meta\x18\x01 \x01(\x0b\x32$.log_backup.LogFileSubcompactionMeta\x12(\n\x0bsst_outputs\x18\x02 \x03(\x0b\x32\x13.log_backup.SstFile\"\xb0\x01\n\x18LogFileSubcompactionMeta\x12\n\n\x02\x63\x66\x18\x03 \x01(\t\x12\x14\n\x0cinput_max_ts\x18\x04 \x01(\x04\x12\x14\n\x0cinput_min_ts\x18\x05 \x01(\x04\x12\x0f\n\x07min_key\x18\x08 \x01(\x0c\x12\x0f\n\x07max_key\x18\t \x01(\x0c\x12\x10\n\x08table_id\x18\x0b \x01(\x03\x12(\n\x07sources\x18\x0c \x03(\x0b\x32\x17.log_backup.SpansOfFile\"5\n\x07SstFile\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x0b \x01(\x04\"\x7f\n\x0cIngestedSSTs\x12\x36\n\x10rewritten_tables\x18\x01 \x03(\x0b\x32\x1c.log_backup.RewrittenTableID\x12\x10\n\x08\x61s_if_ts\x18\x03 \x01(\x04\x12\x10\n\x08\x66inished\x18\x05 \x01(\x08\x12\x13\n\x0b\x62\x61\x63kup_uuid\x18\x06 \x01(\x0c\"\x83\x01\n\x10RestoreBlocklist\x12\x0e\n\x06\x65nd_ts\x18\x01 \x01(\x04\x12\x11\n\ttable_ids\x18\x03 \x03(\x03\x12\x10\n\x08\x63hecksum\x18\x04 \x01(\x0c\x12\x14\n\x0c\x64\x61tabase_ids\x18\x05 \x03(\x03\x12\x12\n\nrewrite_ts\x18\x06 \x01(\x04\x12\x10\n\x08start_ts\x18\x07 \x01(\x04\"$\n\x10RewrittenTableID\x12\x10\n\x08upstream\x18\x02 \x01(\x03\"\xb9\x02\n\x0bRestoredIds\x12\x33\n\tdatabases\x18\x16 \x03(\x0b\x32 .log_backup.RestoredIds.Database\x1a\x1b\n\x04Pair\x12\x13\n\x0brestored_id\x18\x02 \x01(\x03\x1ay\n\x05Table\x12(\n\x02id\x18\x02 \x01(\x0b\x32\x1c.log_backup.RestoredIds.Pair\x12\x30\n\npartitions\x18\x03 \x03(\x0b\x32\x1c.log_backup.RestoredIds.Pair\x12\x14\n\x0c\x66iltered_out\x18\x04 \x01(\x08\x1a]\n\x08\x44\x61tabase\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12-\n\x06tables\x18\x03 \x03(\x0b\x32\x1d.log_backup.RestoredIds.Table\x12\x14\n\x0c\x66iltered_out\x18\x04 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"bkctl/codec/proto/log_backup.proto\x12\nlog_backup\x1a\x1e\x62kctl/codec/proto/backup.proto\x1a$bkctl/codec/proto/encryptionpb.proto\"\x99\x01\n\x08Metadata\x12\'\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x18.log_backup.DataFileInfo\x12\x0e\n\x06max_ts\x18\x04 \x01(\x04\x12\x0e\n\x06min_ts\x18\x05 \x01(\x04\x12.\n\x0b\x66ile_groups\x18\x06 \x03(\x0b\x32\x19.log_backup.DataFileGroup\x12\x14\n\x0cmeta_version\x18\x07 \x01(\x05\"V\n\rDataFileGroup\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\'\n\x05parts\x18\x02 \x03(\x0b\x32\x18.log_backup.DataFileInfo\x12\x0e\n\x06length\x18\x06 \x01(\x04\"\xfd\x02\n\x0c\x44\x61taFileInfo\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x19\n\x11number_of_entries\x18\x03 \x01(\x03\x12\x0e\n\x06min_ts\x18\x04 \x01(\x04\x12\x0e\n\x06max_ts\x18\x05 \x01(\x04\x12\x13\n\x0bresolved_ts\x18\x06 \x01(\x04\x12\x11\n\tstart_key\x18\x08 \x01(\x0c\x12\x0f\n\x07\x65nd_key\x18\t \x01(\x0c\x12\n\n\x02\x63\x66\x18\n \x01(\t\x12\x0c\n\x04type\x18\x0b \x01(\x05\x12\x0f\n\x07is_meta\x18\x0c \x01(\x08\x12\x10\n\x08table_id\x18\r \x01(\x03\x12\x0e\n\x06length\x18\x0e \x01(\x04\x12\x14\n\x0cmin_start_ts\x18\x0f \x01(\x04\x12\x14\n\x0crange_offset\x18\x10 \x01(\x04\x12\x14\n\x0crange_length\x18\x11 \x01(\x04\x12\x18\n\x10\x63ompression_type\x18\x12 \x01(\x05\x12\x32\n\nencryption\x18\x17 \x01(\x0b\x32\x1e.log_backup.FileEncryptionInfo\"\xdf\x01\n\x12\x46ileEncryptionInfo\x12;\n\x13plain_text_data_key\x18\x01 \x01(\x0b\x32\x1c.log_backup.PlainTextDataKeyH\x00\x12\x36\n\x10master_key_based\x18\x02 \x01(\x0b\x32\x1a.log_backup.MasterKeyBasedH\x00\x12.\n\x06method\x18\x03 \x01(\x0e\x32\x1e.encryptionpb.EncryptionMethod\x12\n\n\x02iv\x18\x04 \x01(\x0c\x12\x10\n\x08\x63hecksum\x18\x05 \x01(\x0c\x42\x06\n\x04mode\"\x12\n\x10PlainTextDataKey\"C\n\x0eMasterKeyBased\x12\x31\n\tdata_keys\x18\x01 \x03(\x0b\x32\x1e.encryptionpb.EncryptedContent\"\xd5\x01\n\tMigration\x12\'\n\tedit_meta\x18\x01 \x03(\x0b\x32\x14.log_backup.MetaEdit\x12\x14\n\x0ctruncated_to\x18\x02 \x01(\x04\x12\x32\n\x0b\x63ompactions\x18\x03 \x03(\x0b\x32\x1d.log_backup.LogFileCompaction\x12\x17\n\x0f\x64\x65struct_prefix\x18\x04 \x03(\t\x12\x0f\n\x07\x63reator\x18\x05 \x01(\t\x12\x0f\n\x07version\x18\x06 \x01(\x05\x12\x1a\n\x12ingested_sst_paths\x18\x07 \x03(\t\"\x85\x01\n\x08MetaEdit\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x1d\n\x15\x64\x65lete_physical_files\x18\x02 \x03(\t\x12\x35\n\x14\x64\x65lete_logical_files\x18\x03 \x03(\x0b\x32\x17.log_backup.SpansOfFile\x12\x15\n\rdestruct_self\x18\x04 \x01(\x08\"W\n\x0bSpansOfFile\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x1f\n\x05spans\x18\x02 \x03(\x0b\x32\x10.log_backup.Span\x12\x19\n\x11whole_file_length\x18\x03 \x01(\x04\"&\n\x04Span\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0e\n\x06length\x18\x02 \x01(\x04\"\xcd\x01\n\x11LogFileCompaction\x12\x1a\n\x12\x63ompaction_from_ts\x18\x01 \x01(\x04\x12\x1b\n\x13\x63ompaction_until_ts\x18\x02 \x01(\x04\x12\x11\n\tartifacts\x18\x05 \x01(\t\x12\x16\n\x0e\x61rtifacts_hash\x18\x06 \x01(\x04\x12\x14\n\x0cinput_min_ts\x18\x08 \x01(\x04\x12\x14\n\x0cinput_max_ts\x18\t \x01(\x04\x12(\n generated_cmeta_files_total_size\x18\n \x01(\x04\"Q\n\x15LogFileSubcompactions\x12\x38\n\x0esubcompactions\x18\x01 \x03(\x0b\x32 .log_backup.LogFileSubcompaction\"t\n\x14LogFileSubcompaction\x12\x32\n\x04meta\x18\x01 \x01(\x0b\x32$.log_backup.LogFileSubcompactionMeta\x12(\n\x0bsst_outputs\x18\x02 \x03(\x0b\x32\x13.log_backup.SstFile\"\xb0\x01\n\x18LogFileSubcompactionMeta\x12\n\n\x02\x63\x66\x18\x03 \x01(\t\x12\x14\n\x0cinput_max_ts\x18\x04 \x01(\x04\x12\x14\n\x0cinput_min_ts\x18\x05 \x01(\x04\x12\x0f\n\x07min_key\x18\x08 \x01(\x0c\x12\x0f\n\x07max_key\x18\t \x01(\x0c\x12\x10\n\x08table_id\x18\x0b \x01(\x03\x12(\n\x07sources\x18\x0c \x03(\x0b\x32\x17.log_backup.SpansOfFile\"5\n\x07SstFile\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0c\n\x04size\x18\x0b \x01(\x04\"\xb7\x01\n\x0cIngestedSSTs\x12\x36\n\x10rewritten_tables\x18\x01 \x03(\x0b\x32\x1c.log_backup.RewrittenTableID\x12\x1b\n\x05\x66iles\x18\x02 \x03(\x0b\x32\x0c.backup.File\x12\x10\n\x08\x61s_if_ts\x18\x03 \x01(\x04\x12\x19\n\x11\x66iles_prefix_hint\x18\x04 \x01(\t\x12\x10\n\x08\x66inished\x18\x05 \x01(\x08\x12\x13\n\x0b\x62\x61\x63kup_uuid\x18\x06 \x01(\x0c\"\x83\x01\n\x10RestoreBlocklist\x12\x0e\n\x06\x65nd_ts\x18\x01 \x01(\x04\x12\x11\n\ttable_ids\x18\x03 \x03(\x03\x12\x10\n\x08\x63hecksum\x18\x04 \x01(\x0c\x12\x14\n\x0c\x64\x61tabase_ids\x18\x05 \x03(\x03\x12\x12\n\nrewrite_ts\x18\x06 \x01(\x04\x12\x10\n\x08start_ts\x18\x07 \x01(\x04\"?\n\x10RewrittenTableID\x12\x19\n\x11\x61ncestor_upstream\x18\x01 \x01(\x03\x12\x10\n\x08upstream\x18\x02 \x01(\x03\"\xb9\x02\n\x0bRestoredIds\x12\x33\n\tdatabases\x18\x16 \x03(\x0b\x32 .log_backup.RestoredIds.Database\x1a\x1b\n\x04Pair\x12\x13\n\x0brestored_id\x18\x02 \x01(\x03\x1ay\n\x05Table\x12(\n\x02id\x18\x02 \x01(\x0b\x32\x1c.log_backup.RestoredIds.Pair\x12\x30\n\npartitions\x18\x03 \x03(\x0b\x32\x1c.log_backup.RestoredIds.Pair\x12\x14\n\x0c\x66iltered_out\x18\x04 \x01(\x08\x1a]\n\x08\x44\x61tabase\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12-\n\x06tables\x18\x03 \x03(\x0b\x32\x1d.log_backup.RestoredIds.Table\x12\x14\n\x0c\x66iltered_out\x18\x04 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'bkctl.codec.proto.log_backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_METADATA']._serialized_start=89
-  _globals['_METADATA']._serialized_end=242
-  _globals['_DATAFILEGROUP']._serialized_start=244
-  _globals['_DATAFILEGROUP']._serialized_end=330
-  _globals['_DATAFILEINFO']._serialized_start=333
-  _globals['_DATAFILEINFO']._serialized_end=714
-  _globals['_FILEENCRYPTIONINFO']._serialized_start=717
-  _globals['_FILEENCRYPTIONINFO']._serialized_end=940
-  _globals['_PLAINTEXTDATAKEY']._serialized_start=942
-  _globals['_PLAINTEXTDATAKEY']._serialized_end=960
-  _globals['_MASTERKEYBASED']._serialized_start=962
-  _globals['_MASTERKEYBASED']._serialized_end=1029
-  _globals['_MIGRATION']._serialized_start=1032
-  _globals['_MIGRATION']._serialized_end=1228
-  _globals['_METAEDIT']._serialized_start=1231
-  _globals['_METAEDIT']._serialized_end=1364
-  _globals['_SPANSOFFILE']._serialized_start=1366
-  _globals['_SPANSOFFILE']._serialized_end=1453
-  _globals['_SPAN']._serialized_start=1455
-  _globals['_SPAN']._serialized_end=1493
-  _globals['_LOGFILECOMPACTION']._serialized_start=1496
-  _globals['_LOGFILECOMPACTION']._serialized_end=1701
-  _globals['_LOGFILESUBCOMPACTIONS']._serialized_start=1703
-  _globals['_LOGFILESUBCOMPACTIONS']._serialized_end=1784
-  _globals['_LOGFILESUBCOMPACTION']._serialized_start=1786
-  _globals['_LOGFILESUBCOMPACTION']._serialized_end=1902
-  _globals['_LOGFILESUBCOMPACTIONMETA']._serialized_start=1905
-  _globals['_LOGFILESUBCOMPACTIONMETA']._serialized_end=2081
-  _globals['_SSTFILE']._serialized_start=2083
-  _globals['_SSTFILE']._serialized_end=2136
-  _globals['_INGESTEDSSTS']._serialized_start=2138
-  _globals['_INGESTEDSSTS']._serialized_end=2265
-  _globals['_RESTOREBLOCKLIST']._serialized_start=2268
-  _globals['_RESTOREBLOCKLIST']._serialized_end=2399
-  _globals['_REWRITTENTABLEID']._serialized_start=2401
-  _globals['_REWRITTENTABLEID']._serialized_end=2437
-  _globals['_RESTOREDIDS']._serialized_start=2440
-  _globals['_RESTOREDIDS']._serialized_end=2753
-  _globals['_RESTOREDIDS_PAIR']._serialized_start=2508
-  _globals['_RESTOREDIDS_PAIR']._serialized_end=2535
-  _globals['_RESTOREDIDS_TABLE']._serialized_start=2537
-  _globals['_RESTOREDIDS_TABLE']._serialized_end=2658
-  _globals['_RESTOREDIDS_DATABASE']._serialized_start=2660
-  _globals['_RESTOREDIDS_DATABASE']._serialized_end=2753
+  _globals['_METADATA']._serialized_start=121
+  _globals['_METADATA']._serialized_end=274
+  _globals['_DATAFILEGROUP']._serialized_start=276
+  _globals['_DATAFILEGROUP']._serialized_end=362
+  _globals['_DATAFILEINFO']._serialized_start=365
+  _globals['_DATAFILEINFO']._serialized_end=746
+  _globals['_FILEENCRYPTIONINFO']._serialized_start=749
+  _globals['_FILEENCRYPTIONINFO']._serialized_end=972
+  _globals['_PLAINTEXTDATAKEY']._serialized_start=974
+  _globals['_PLAINTEXTDATAKEY']._serialized_end=992
+  _globals['_MASTERKEYBASED']._serialized_start=994
+  _globals['_MASTERKEYBASED']._serialized_end=1061
+  _globals['_MIGRATION']._serialized_start=1064
+  _globals['_MIGRATION']._serialized_end=1277
+  _globals['_METAEDIT']._serialized_start=1280
+  _globals['_METAEDIT']._serialized_end=1413
+  _globals['_SPANSOFFILE']._serialized_start=1415
+  _globals['_SPANSOFFILE']._serialized_end=1502
+  _globals['_SPAN']._serialized_start=1504
+  _globals['_SPAN']._serialized_end=1542
+  _globals['_LOGFILECOMPACTION']._serialized_start=1545
+  _globals['_LOGFILECOMPACTION']._serialized_end=1750
+  _globals['_LOGFILESUBCOMPACTIONS']._serialized_start=1752
+  _globals['_LOGFILESUBCOMPACTIONS']._serialized_end=1833
+  _globals['_LOGFILESUBCOMPACTION']._serialized_start=1835
+  _globals['_LOGFILESUBCOMPACTION']._serialized_end=1951
+  _globals['_LOGFILESUBCOMPACTIONMETA']._serialized_start=1954
+  _globals['_LOGFILESUBCOMPACTIONMETA']._serialized_end=2130
+  _globals['_SSTFILE']._serialized_start=2132
+  _globals['_SSTFILE']._serialized_end=2185
+  _globals['_INGESTEDSSTS']._serialized_start=2188
+  _globals['_INGESTEDSSTS']._serialized_end=2371
+  _globals['_RESTOREBLOCKLIST']._serialized_start=2374
+  _globals['_RESTOREBLOCKLIST']._serialized_end=2505
+  _globals['_REWRITTENTABLEID']._serialized_start=2507
+  _globals['_REWRITTENTABLEID']._serialized_end=2570
+  _globals['_RESTOREDIDS']._serialized_start=2573
+  _globals['_RESTOREDIDS']._serialized_end=2886
+  _globals['_RESTOREDIDS_PAIR']._serialized_start=2641
+  _globals['_RESTOREDIDS_PAIR']._serialized_end=2668
+  _globals['_RESTOREDIDS_TABLE']._serialized_start=2670
+  _globals['_RESTOREDIDS_TABLE']._serialized_end=2791
+  _globals['_RESTOREDIDS_DATABASE']._serialized_start=2793
+  _globals['_RESTOREDIDS_DATABASE']._serialized_end=2886
 # @@protoc_insertion_point(module_scope)

@@ -1,3 +1,4 @@
+from bkctl.codec.proto import backup_pb2 as _backup_pb2
 from bkctl.codec.proto import encryptionpb_pb2 as _encryptionpb_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -96,20 +97,22 @@ class MasterKeyBased(_message.Message):
     def __init__(self, data_keys: _Optional[_Iterable[_Union[_encryptionpb_pb2.EncryptedContent, _Mapping]]] = ...) -> None: ...
 
 class Migration(_message.Message):
-    __slots__ = ("edit_meta", "truncated_to", "compactions", "destruct_prefix", "version", "ingested_sst_paths")
+    __slots__ = ("edit_meta", "truncated_to", "compactions", "destruct_prefix", "creator", "version", "ingested_sst_paths")
     EDIT_META_FIELD_NUMBER: _ClassVar[int]
     TRUNCATED_TO_FIELD_NUMBER: _ClassVar[int]
     COMPACTIONS_FIELD_NUMBER: _ClassVar[int]
     DESTRUCT_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    CREATOR_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     INGESTED_SST_PATHS_FIELD_NUMBER: _ClassVar[int]
     edit_meta: _containers.RepeatedCompositeFieldContainer[MetaEdit]
     truncated_to: int
     compactions: _containers.RepeatedCompositeFieldContainer[LogFileCompaction]
     destruct_prefix: _containers.RepeatedScalarFieldContainer[str]
+    creator: str
     version: int
     ingested_sst_paths: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, edit_meta: _Optional[_Iterable[_Union[MetaEdit, _Mapping]]] = ..., truncated_to: _Optional[int] = ..., compactions: _Optional[_Iterable[_Union[LogFileCompaction, _Mapping]]] = ..., destruct_prefix: _Optional[_Iterable[str]] = ..., version: _Optional[int] = ..., ingested_sst_paths: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, edit_meta: _Optional[_Iterable[_Union[MetaEdit, _Mapping]]] = ..., truncated_to: _Optional[int] = ..., compactions: _Optional[_Iterable[_Union[LogFileCompaction, _Mapping]]] = ..., destruct_prefix: _Optional[_Iterable[str]] = ..., creator: _Optional[str] = ..., version: _Optional[int] = ..., ingested_sst_paths: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MetaEdit(_message.Message):
     __slots__ = ("path", "delete_physical_files", "delete_logical_files", "destruct_self")
@@ -202,16 +205,20 @@ class SstFile(_message.Message):
     def __init__(self, name: _Optional[str] = ..., sha256: _Optional[bytes] = ..., size: _Optional[int] = ...) -> None: ...
 
 class IngestedSSTs(_message.Message):
-    __slots__ = ("rewritten_tables", "as_if_ts", "finished", "backup_uuid")
+    __slots__ = ("rewritten_tables", "files", "as_if_ts", "files_prefix_hint", "finished", "backup_uuid")
     REWRITTEN_TABLES_FIELD_NUMBER: _ClassVar[int]
+    FILES_FIELD_NUMBER: _ClassVar[int]
     AS_IF_TS_FIELD_NUMBER: _ClassVar[int]
+    FILES_PREFIX_HINT_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     BACKUP_UUID_FIELD_NUMBER: _ClassVar[int]
     rewritten_tables: _containers.RepeatedCompositeFieldContainer[RewrittenTableID]
+    files: _containers.RepeatedCompositeFieldContainer[_backup_pb2.File]
     as_if_ts: int
+    files_prefix_hint: str
     finished: bool
     backup_uuid: bytes
-    def __init__(self, rewritten_tables: _Optional[_Iterable[_Union[RewrittenTableID, _Mapping]]] = ..., as_if_ts: _Optional[int] = ..., finished: _Optional[bool] = ..., backup_uuid: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, rewritten_tables: _Optional[_Iterable[_Union[RewrittenTableID, _Mapping]]] = ..., files: _Optional[_Iterable[_Union[_backup_pb2.File, _Mapping]]] = ..., as_if_ts: _Optional[int] = ..., files_prefix_hint: _Optional[str] = ..., finished: _Optional[bool] = ..., backup_uuid: _Optional[bytes] = ...) -> None: ...
 
 class RestoreBlocklist(_message.Message):
     __slots__ = ("end_ts", "table_ids", "checksum", "database_ids", "rewrite_ts", "start_ts")
@@ -230,10 +237,12 @@ class RestoreBlocklist(_message.Message):
     def __init__(self, end_ts: _Optional[int] = ..., table_ids: _Optional[_Iterable[int]] = ..., checksum: _Optional[bytes] = ..., database_ids: _Optional[_Iterable[int]] = ..., rewrite_ts: _Optional[int] = ..., start_ts: _Optional[int] = ...) -> None: ...
 
 class RewrittenTableID(_message.Message):
-    __slots__ = ("upstream",)
+    __slots__ = ("ancestor_upstream", "upstream")
+    ANCESTOR_UPSTREAM_FIELD_NUMBER: _ClassVar[int]
     UPSTREAM_FIELD_NUMBER: _ClassVar[int]
+    ancestor_upstream: int
     upstream: int
-    def __init__(self, upstream: _Optional[int] = ...) -> None: ...
+    def __init__(self, ancestor_upstream: _Optional[int] = ..., upstream: _Optional[int] = ...) -> None: ...
 
 class RestoredIds(_message.Message):
     __slots__ = ("databases",)
