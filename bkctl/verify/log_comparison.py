@@ -28,7 +28,7 @@ from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import CheckRecords, log_subject
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.log_comparisons import Extent, compared_up_to
+from bkctl.repository.catalog.log_comparisons import Extent, read_last_comparison
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
@@ -107,6 +107,7 @@ class LogComparer:
         self._request, self._workers, self.found = request, workers, found
         self._is_known_damaged, self._salvage = bool(found.damages), LogSalvage()
         self._is_due = True
+        self._tried: set[int] = set()
         with contextlib.ExitStack() as stack:
             self._storage = stack.enter_context(open_storage(request.repository))
             storage = stack.enter_context(open_storage(request.log))
@@ -130,7 +131,7 @@ class LogComparer:
         """Compare the replayed log backup with later backups, and add the results to `found`.
 
         `names` selects the backups: None means all, and an empty sequence the newest usable backup,
-        with those that were taken between the last comparison and it.
+        with the earlier ones that runs have passed over or failed to compare.
         If no backup can be compared, a warning says so, unless the comparison `is_optional`.
         """
         usable = {each.name: each for each in later_backups(self._catalog, self._log)}
@@ -147,7 +148,9 @@ class LogComparer:
             if names is not None and not names and self.found is not before:
                 self._catch_up(list(usable.values()), usable[name])
                 break
-        if self.found is before and not is_optional:
+        is_unchanged = self.found is before
+        self._note_due(usable)
+        if is_unchanged and not is_optional:
             reason = (
                 "the log was not compared with a later backup, because it spans no two backups of "
                 "its cluster; take another backup, or compare it with the stores by --against"
@@ -157,21 +160,43 @@ class LogComparer:
 
     def _catch_up(self, usable: Sequence[BackupSummary], compared: BackupSummary) -> None:
         """Compare the backups that runs have passed over, and tell if the log is behind one."""
-        log, end_ts = self._log, compared.facts.end_ts or 0
-        subject = log_subject(log.cluster_id, log.task_start_ts)
-        since = compared_up_to(CheckRecords(self._storage), subject) or end_ts
-        passed = {
-            ts: each
-            for each in reversed(usable)
-            if since < (ts := each.facts.end_ts or 0) < end_ts and _is_of_job(each, compared)
-        }
-        for each in passed.values():
+        log = self._log
+        for each in self._passed_over(usable, compared, compared.facts.end_ts or 0).values():
             with self._reporting(f"backup {each.name}"), contextlib.suppress(_NoPairError):
                 self._with_backup(each)
         ahead = (e for e in usable_bases(self._catalog, log) if e.facts.reach > log.range.end_ts)
         if newest := max(ahead, key=lambda each: each.as_of, default=None):
             notice = f"the log does not reach backup {newest.name}, so they were not compared"
             self.found = replace(self.found, notices=(*self.found.notices, notice))
+
+    def _passed_over(
+        self, usable: Sequence[BackupSummary], job: BackupSummary, before_ts: int
+    ) -> dict[int, BackupSummary]:
+        """Return the backups like `job` that are due and end before `before_ts`, by their ends.
+
+        Those from before the first attempt are not due, nor are skipped ones that are corrupt.
+        """
+        subject = log_subject(self._log.cluster_id, self._log.task_start_ts)
+        if (last := read_last_comparison(CheckRecords(self._storage), subject)) is None:
+            return {}
+        since = last.end_ts or min(last.skipped, default=before_ts)
+        return {
+            ts: each
+            for each in reversed(usable)
+            if (ts := each.facts.end_ts or 0) < before_ts
+            and _is_of_job(each, job)
+            and (ts > since or (ts in last.skipped and not self._catalog.chains.problem(each)))
+        }
+
+    def _note_due(self, usable: dict[str, BackupSummary]) -> None:
+        """Note the backups that were tried or passed over, so that a later run makes up for any."""
+        if not self._tried:
+            return
+        best = list(usable.values())
+        due = {*self._tried, *self._passed_over(best, best[0], max(self._tried))}
+        names = (e.later for e in self.found.log_comparisons if e.later and e.is_complete)
+        done = {usable[name].facts.end_ts for name in names}
+        self.found = replace(self.found, due={ts: ts in done for ts in due})
 
     def _awaits_second_backup(self, usable: Sequence[BackupSummary]) -> bool:
         """Return whether the log spans only the newest backup, as its first or by a truncation."""
@@ -206,7 +231,8 @@ class LogComparer:
 
     def _with_backup(self, backup: BackupSummary) -> None:
         end_ts = min(backup.facts.end_ts or 0, self._log.range.end_ts)
-        bases = bases_before(self._catalog, self._log, end_ts, backup)
+        if bases := bases_before(self._catalog, self._log, end_ts, backup):
+            self._tried.add(backup.facts.end_ts or 0)
         with self._replayed(bases, end_ts) as replayed:
             later = open_backups(self._storage, self._catalog, backup, self._request.cipher)
             pair = BackupPair(replayed, later, is_trusted=is_trusted(self._catalog, backup))

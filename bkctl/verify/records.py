@@ -77,11 +77,12 @@ def record_files(
     whose comparison is incomplete.
     """
     records.update(subject, found.corrupt, list(_checked_again(before, found)))
-    if found.extent is not None:
+    if found.extent is not None and found.log_range is not None:
         ends = (each.end_ts for each in found.log_comparisons if each.later and each.is_complete)
         end_ts = 0 if found.errors else max(ends, default=0)  # The next run repeats a failed one.
-        last = LastComparison(found.extent, round(time.time(), 3), end_ts)
-        write_last_comparison(records, subject, last)
+        done = {ts for ts, is_done in found.due.items() if is_done and not found.errors}
+        last = LastComparison(found.extent, round(time.time(), 3), end_ts, tuple(found.due))
+        write_last_comparison(records, subject, last, done, found.log_range.start_ts)
     if not (found.corrupt or found.errors or found.part_read or found.extent is Extent.INCOMPLETE):
         level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level
         records.add_pass(subject, level.value, time.time())

@@ -57,6 +57,8 @@ class Verification(Struct, frozen=True):
     - `log_comparisons`: the comparisons of a log with later backups or with stores.
     - `not_compared`: why such comparisons were skipped or cut short.
     - `extent`: how much of them was made; None if none was asked for.
+    - `due`: the end timestamps of the backups that the log was to be compared with, now or earlier.
+      Each maps to whether that is done.
     - `log_range`: the times that a br log backup covers.
     - `read_on`: where the files were read, if hosts were available for that.
     - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
@@ -98,6 +100,7 @@ class Verification(Struct, frozen=True):
     unusable_bases: frozenset[str] = frozenset()
     not_checked: tuple[str, ...] = ()
     lacks_log_key: bool = False
+    due: dict[int, bool] = {}
 
     @property
     def status(self) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from enum import StrEnum
 from typing import Annotated
 
@@ -34,23 +34,30 @@ class LastComparison(Struct, frozen=True):
     """The last attempt to compare a log, at the Unix time `at`.
 
     `end_ts` is the latest time at which any attempt has compared it with a backup, or 0.
+    `skipped` has the end timestamps of the backups that were passed over, or whose attempt failed.
     """
 
     extent: Extent
     at: Annotated[float, Meta(ge=0, le=1 << 36)]
     end_ts: Annotated[int, Meta(ge=0)] = 0
+    skipped: tuple[int, ...] = ()
+
+    def lacks(self, end_ts: int) -> bool:
+        """Return whether the backup that ends at `end_ts` is still to be compared."""
+        return end_ts > self.end_ts or end_ts in self.skipped
 
 
-def write_last_comparison(records: CheckRecords, subject: str, last: LastComparison) -> None:
-    """Store `last` for the log `subject`, in place of the attempt before."""
-    end_ts = max(last.end_ts, compared_up_to(records, subject))
-    records.write(subject, _KIND, replace(last, end_ts=end_ts))
+def write_last_comparison(
+    records: CheckRecords, subject: str, last: LastComparison, done: Set[int], log_start_ts: int
+) -> None:
+    """Store `last` for the log `subject`, in place of the attempt before.
 
-
-def compared_up_to(records: CheckRecords, subject: str) -> int:
-    """Return the latest time at which the log `subject` was compared with a backup, or 0."""
-    last = read_last_comparison(records, subject)
-    return 0 if last is None else last.end_ts
+    What an earlier attempt has skipped stays due, until it is `done` or the log no longer has it.
+    """
+    before = read_last_comparison(records, subject) or last
+    skipped = sorted(ts for ts in {*before.skipped, *last.skipped} - done if ts > log_start_ts)
+    end_ts = max(last.end_ts, before.end_ts)
+    records.write(subject, _KIND, replace(last, end_ts=end_ts, skipped=tuple(skipped)))
 
 
 def read_last_comparison(records: CheckRecords, subject: str) -> LastComparison | None:
@@ -66,10 +73,10 @@ def overdue_warning(
 ) -> str:
     """Return a warning if no scheduled check seems to compare a log with one job's `backups`."""
     ends = {ts: e for e in backups if log.start_ts <= (ts := e.facts.end_ts or 0) <= log.end_ts}
-    due = [ends[ts] for ts in sorted(ends)[1:] if last is None or ts > last.end_ts]
+    due = [ends[ts] for ts in sorted(ends)[1:] if last is None or last.lacks(ts)]
     if not due or (last is not None and now - due[0].created <= _OVERDUE_SECONDS):
         return ""
     return (
-        f"the log has not been compared with backup {due[0].name} or a later one, so lost commits "
-        "may go unnoticed; run bkctl verify with --storage and --log every day"
+        f"the log has not been compared with backup {due[0].name}, so lost commits may go "
+        "unnoticed; run bkctl verify with --storage and --log every day"
     )

@@ -327,3 +327,30 @@ def test_the_later_backup_is_advised_only_with_evidence(repo, tmp_path, lacks, i
     assert ("keep both" in said, "restore from later" in said) == (is_undecided, not is_undecided)
     assert bkctl("prune", "--storage", repo, "--keep-last", 1).code == 0
     assert (repo / "base").exists() == is_undecided
+
+
+def compared_backups(repo: Path, *options: object) -> tuple[int, list[str]]:
+    code, found = verify(repo, *options)
+    return code, [each["later"] for each in found.get("log_comparisons", ())]
+
+
+def test_a_comparison_by_name_leaves_the_backups_before_it_due(repo, tmp_path, monkeypatch):
+    log = "--log", log_of(tmp_path / "log")
+    assert compared_backups(repo, *log) == (0, ["later"])
+    for name, end_ts in (("missed", 230), ("newest", 240)):
+        backup(repo / name, end_ts, LATER | {4: (210, b"late"), 5: (220, b"lost")})
+    assert compared_backups(repo, "newest", *log) == (0, ["newest"])
+    with monkeypatch.context() as patch:
+        later = time.time() + 50 * 3600
+        patch.setattr(time, "time", lambda: later)
+        assert "compared with backup missed" in bkctl("status", "--storage", repo, *log).stderr
+    assert compared_backups(repo, *log) == (5, ["newest", "missed"])
+    assert compared_backups(repo, *log) == (0, ["newest"])
+
+
+def test_a_comparison_that_lacked_its_key_is_made_up_for(repo: Path, tmp_path: Path) -> None:
+    log = "--log", log_of(tmp_path / "log", lacks=(2,), key=bytes(32))
+    assert compared_backups(repo, *log)[0] == 8
+    backup(repo / "newest", 240, LATER | {4: (210, b"late")})
+    key = "--log.crypter.key", bytes(32).hex()
+    assert compared_backups(repo, *log, *key) == (5, ["newest", "later"])
