@@ -74,7 +74,7 @@ def record_files(
 
     `before` has the earlier findings, which are cleared if the verification `found` has disproved
     them. If all files were checked and are valid, a passed check is recorded, but not for a log
-    whose comparison is incomplete.
+    whose comparison is incomplete, or that has a sign of lost files.
     """
     records.update(subject, found.corrupt, list(_checked_again(before, found)))
     if found.extent is not None and found.log_range is not None:
@@ -83,7 +83,8 @@ def record_files(
         done = {ts for ts, is_done in found.due.items() if is_done and not found.errors}
         last = LastComparison(found.extent, round(time.time(), 3), end_ts, tuple(found.due))
         write_last_comparison(records, subject, last, done, found.log_range.start_ts)
-    if not (found.corrupt or found.errors or found.part_read or found.extent is Extent.INCOMPLETE):
+    is_open = found.extent is Extent.INCOMPLETE or found.has_overruled_sign
+    if not (found.corrupt or found.errors or found.part_read or is_open):
         level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level
         records.add_pass(subject, level.value, time.time())
 
@@ -92,7 +93,8 @@ def _checked_again(before: Sequence[OpenFinding], found: Verification) -> Iterat
     levels, subset = _LEVELS[: _LEVELS.index(found.level.value) + 1], found.part_read
     for each in () if found.errors else before:
         was_read = subset is None or each.file in subset.names or each.level == Level.SIZE.value
-        if found.lacks_log_key and each.file == METADATA_FOLDER and each.level != Level.SIZE.value:
+        needs_key = found.lacks_log_key and each.level != Level.SIZE.value
+        if each.file == METADATA_FOLDER and (needs_key or found.has_overruled_sign):
             continue  # It is a sign of lost files.
         if each.kind is FindingKind.FILES and each.level in levels and was_read:
             yield each

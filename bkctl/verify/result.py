@@ -49,6 +49,7 @@ class Verification(Struct, frozen=True):
     - `notices`: informational messages.
     - `not_checked`: warnings about the parts of the requested check that have no answer.
     - `lacks_log_key`: the records of a log were not searched for signs of lost files.
+    - `has_overruled_sign`: a log shows such a sign, but `--allow-gaps` has kept it from `damages`.
     - `damaged_keys`: the key ranges of the corrupt or missing SST files.
     - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
     - `lost`, `uncertain`: the key ranges that make the backup partial.
@@ -100,6 +101,7 @@ class Verification(Struct, frozen=True):
     unusable_bases: frozenset[str] = frozenset()
     not_checked: tuple[str, ...] = ()
     lacks_log_key: bool = False
+    has_overruled_sign: bool = False
     due: dict[int, bool] = {}
 
     @property

@@ -406,6 +406,7 @@ class Verifier:
             corrupt=tuple(corrupt.values()),
             not_checked=(_NO_LOG_KEY,) if lacks_key else (),
             lacks_log_key=lacks_key,
+            has_overruled_sign=checked.overruled is not None,
         )
 
     def _has_other_key(self, name: str) -> bool:

@@ -85,3 +85,20 @@ def test_an_own_backup_without_a_list_of_stores_may_have_read_one_that_is_down(t
     (folder / "v1/global_checkpoint/5.ts").write_bytes(saved(SECOND))
     base = BaseStores(BackupDir(storage, "base"), BASE, ())
     assert missing_store(open_log(LocalStorage(folder)), base) is None
+
+
+def test_an_overruled_sign_stays_recorded_and_is_no_pass(tmp_path):
+    log = Scene(tmp_path, is_filtered=True).log.without_filter().finish(END)
+    own, other = (log / f"v1/global_checkpoint/{store}.ts" for store in (1, 2))
+    source = "--storage", tmp_path / "repo", "--log", log
+
+    def after_verify(*options: str) -> tuple[int, int, bool]:
+        code = bkctl("verify", *source, "--level", "size", *options).code
+        status = bkctl("status", *source, "--json").document["log"]
+        return code, len(status["findings"]), bool(status["verified"])
+
+    own.rename(other)
+    assert after_verify() == (5, 1, False)
+    assert after_verify("--allow-gaps") == (8, 1, False)
+    other.rename(own)
+    assert after_verify("--allow-gaps") == (0, 0, True)
