@@ -8,10 +8,12 @@ from bkctl.errors import StorageError, UsageError
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.summary import BackupState, BackupSummary, Claim
+from bkctl.storage.base import NotFoundError
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Overrule
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
     from bkctl.backup.request import BackupRequest
@@ -68,15 +70,31 @@ def _check_keys(cipher: Cipher, verdict: Verdict, catalog: Catalog, cluster_id: 
     )
 
 
-def catalog_if_readable(storage: Storage, *, fills_cache: bool = True) -> Catalog | None:
+def catalog_if_readable(
+    storage: Storage,
+    *,
+    fills_cache: bool = True,
+    on_error: Callable[[Exception], None] = lambda error: None,
+) -> Catalog | None:
     """Return the repository's catalog, or None if there is none or it cannot be read.
 
-    A full backup needs no listing, and the choice of a base reports the error.
+    A full backup needs no listing, and the choice of a base reports the error. `on_error` gets it
+    too, unless the repository does not exist.
     """
     try:
         return read_catalog(storage, fills_cache=fills_cache, trusts_cache=True)
-    except (StorageError, UsageError):
+    except (StorageError, UsageError) as e:
+        if not isinstance(e, NotFoundError):
+            on_error(e)
         return None
+
+
+def describe_unchecked_key(cipher: Cipher, error: Exception) -> str:
+    """Return the warning for a backup that could not list the repository to check its key."""
+    return (
+        f"the encryption key was not compared with that of the earlier backups: {error}. Check "
+        f"with bkctl list that they have the same key; {cipher.describe()}"
+    )
 
 
 def newest_if_encrypted(catalog: Catalog, cluster_id: int) -> str:

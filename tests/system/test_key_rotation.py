@@ -10,6 +10,8 @@ import pytest
 
 from bkctl.codec.cipher import Cipher
 from bkctl.repository.catalog import cache
+from bkctl.storage.base import DeniedError
+from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
 from tests.support.system.encrypted_site import KEY, EncryptedSite
 
@@ -90,6 +92,20 @@ def test_a_replaced_key_is_refused_until_it_is_overruled(site):
     site.backup_with_lost_key("lost", 2, *keys(site, "wrong"))
     done = site.backup("next", 1, "--incremental", *keys(site, "wrong"))
     assert (done.stderr, done.document["base"]) == ("", "lost")
+
+
+def test_a_backup_that_cannot_list_the_repository_says_that_its_key_is_unchecked(site, monkeypatch):
+    list_folders = LocalStorage.list_folders
+
+    def without_root(storage, prefix=""):
+        if not prefix:
+            raise DeniedError("the listing is denied")
+        return list_folders(storage, prefix)
+
+    monkeypatch.setattr(LocalStorage, "list_folders", without_root)
+    said = site.backup("fri", 2, *keys(site, "wrong")).stderr
+    assert "key was not compared with that of the earlier backups" in said
+    assert PRINTS["wrong"] in said
 
 
 @pytest.mark.parametrize("names", [("wrong",), ()])

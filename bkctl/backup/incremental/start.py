@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from bkctl.backup.incremental.base_selection import (
     BackupIdentity,
     find_base,
     find_base_of_window,
     key_warnings_of_full,
 )
-from bkctl.backup.plaintext import catalog_if_readable, check_earlier_backups
+from bkctl.backup.plaintext import (
+    catalog_if_readable,
+    check_earlier_backups,
+    describe_unchecked_key,
+)
 from bkctl.backup.request import BackupRequest
 from bkctl.codec.tso import format_ts
 from bkctl.mvcc.entries.raw_digest import ContentHash
@@ -65,7 +71,8 @@ def find_start(
 
     Raise UsageError if the cluster's newest backup is encrypted, and the request lacks its key.
     """
-    if catalog := catalog or catalog_if_readable(storage):
+    errors: list[Exception] = []
+    if catalog := catalog or catalog_if_readable(storage, on_error=errors.append):
         check_earlier_backups(request, catalog, subject.cluster_id)
 
     def find(kept: str = "") -> BaseBackup:
@@ -85,6 +92,9 @@ def find_start(
                 f"{request.name} is resumed on {kept}, whose chain has been found corrupt since, "
                 "so it may not restore; take a new backup afterwards"
             )
+    if errors and request.cipher is not None:
+        unchecked = describe_unchecked_key(request.cipher, errors[0])
+        base = replace(base, warnings=(*base.warnings, unchecked))
     for warning in base.warnings:
         notify(warning)
     return base
