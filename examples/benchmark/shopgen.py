@@ -91,10 +91,10 @@ def write_shop(directory: Path, orders: int, seed: int) -> None:
         statement = f"CREATE TABLE {name} ({COLUMNS[name]});"
         (directory / f"shop.{name}-schema.sql").write_text(statement)
         with (directory / f"shop.{name}.0.csv").open("w") as file:
-            file.writelines(_csv_line(row(number)) for number in range(1, count + 1))
+            file.writelines(csv_line(row(number)) for number in range(1, count + 1))
 
 
-def _csv_line(row: Row) -> str:
+def csv_line(row: Row) -> str:
     return ",".join(f'"{value}"' if isinstance(value, str) else str(value) for value in row) + "\n"
 
 
