@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
+from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
 from bkctl.commands.restore.overwrite import check_as_new_options, put_back
@@ -207,7 +208,7 @@ def _check_cluster(
     if server is not None:
         check_table_options(request)
         renames = Renames.parse(options.tidb.rename or ())
-        tables = TablesRequest(request, server, renames, preview.empty_indexes)
+        tables = TablesRequest(request, server, renames, preview.empty_indexes, tell_of_flashbacks)
         check_tables(tables, dry_run=options.dry_run)
     elif options.cluster.as_new:
         check_put_back(request)
@@ -236,6 +237,7 @@ def _into_running_cluster(
             as_json,
             dry_run=dry_run,
             empty_indexes=empty_indexes,
+            had_preview=options.log_backup.log_url is not None,
         )
     if options.cluster.as_new:
         return put_back(into, options.progress, as_json, dry_run=dry_run)

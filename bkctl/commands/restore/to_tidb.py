@@ -15,6 +15,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
+from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -92,10 +93,12 @@ def into_tidb(
     *,
     dry_run: bool,
     empty_indexes: frozenset[tuple[int, int]] = frozenset(),
+    had_preview: bool = False,
 ) -> int:
     """Restore tables from a backup into a running TiDB, print the result, and return the exit code.
 
-    With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`.
+    With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`. If a log's
+    replay `had_preview`, that has already named the tables that TiDB can bring back itself.
     """
     from bkctl.restore.tidb.model import TablesRequest
     from bkctl.restore.tidb.run import plan_tables, restore_tables
@@ -103,7 +106,8 @@ def into_tidb(
 
     what = request.what
     check_table_options(request)
-    tables = TablesRequest(request, server, Renames.parse(tidb.rename or ()), empty_indexes)
+    renames, tell = Renames.parse(tidb.rename or ()), None if had_preview else tell_of_flashbacks
+    tables = TablesRequest(request, server, renames, empty_indexes, tell)
     if dry_run:
         result = plan_tables(tables)
     else:

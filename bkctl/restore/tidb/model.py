@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec import Struct
 
 from bkctl.clients.sql import SqlServer
@@ -9,10 +11,38 @@ from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import SpaceEstimate
 from bkctl.restore.plan import RestorePlan
-from bkctl.tidb.rewrite.rename_rules import Renames
+from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Message
 from bkctl.verify.files.file import Finding
+
+
+class Flashback(Struct, frozen=True):
+    """The `statements` with which TiDB brings back selected `tables` of one database.
+
+    - `dropped_ts`: the time of their first DROP or TRUNCATE.
+    - `seconds_left`: the least time until GC passes it, or None if GC is off.
+    - `after_restore`: the statements for a cluster in which the restore has taken its names.
+    - `lost_partitions`: the tables' partitions in the backup that the statements do not return.
+    """
+
+    tables: tuple[TableName, ...]
+    dropped_ts: int
+    seconds_left: float | None
+    statements: tuple[str, ...]
+    after_restore: tuple[str, ...]
+    lost_partitions: tuple[tuple[TableName, str], ...]
+
+
+class Flashbacks(Struct, frozen=True):
+    """What a search for tables that TiDB can still bring back has `found`.
+
+    `others` counts further dropped tables. `obstacle` says why the search is incomplete.
+    """
+
+    found: tuple[Flashback, ...] = ()
+    others: int = 0
+    obstacle: str = ""
 
 
 class TablesRequest(Struct, frozen=True):
@@ -22,12 +52,14 @@ class TablesRequest(Struct, frozen=True):
     - `sql`: the cluster's TiDB server.
     - `renames`: any new table names.
     - `empty_indexes`: the table and index IDs of indexes whose entries the backup does not have.
+    - `on_flashbacks`: is told first which selected tables TiDB itself can still bring back.
     """
 
     into: ClusterRequest
     sql: SqlServer
     renames: Renames
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
+    on_flashbacks: Callable[[Flashbacks], None] | None = None
 
 
 class RestoredTable(Struct, frozen=True):

@@ -48,6 +48,7 @@ from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
 from bkctl.restore.tidb.complete_tables import TableCompleter
 from bkctl.restore.tidb.create_tables import NewTables, folded, has_other_tables, read_tables
+from bkctl.restore.tidb.flashback import find_flashbacks
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
@@ -224,6 +225,9 @@ class _TableRestore:
         """
         into = self._request.into
         check_layout(self._pd, LAYOUT)
+        if tell := self._request.on_flashbacks:
+            source = self._plan.chain[-1].facts.cluster_id
+            tell(find_flashbacks(self._pd, self._sql, self._source.chosen, source))
         warn_of_unknown_release(self._pd, self._caution)
         self._check_any_remains()
         self._source.check_covered()
