@@ -152,6 +152,19 @@ def open_history(
             raise
 
 
+def wait_for_source(sources: HistorySources, start_ts: int, end_ts: int | None) -> None:
+    """Wait until a running log has the commits up to `end_ts`, or else those up to `start_ts`.
+
+    With --pd there is no need, because the cluster has the later commits.
+    """
+    from bkctl.commands.runtime.log_wait import wait_for_log
+
+    sources = _without_overridden(sources)
+    if sources.log.log_url is not None and sources.pd is None:
+        can_end_earlier = end_ts is not None and not isinstance(start_ts, TransactionStart)
+        wait_for_log(sources.log, end_ts or start_ts, "end_ts" if can_end_earlier else "")
+
+
 def reads_stores(sources: HistorySources) -> bool:
     """Return whether the options select the stores' data directories."""
     sources = _without_overridden(sources)
@@ -421,6 +434,7 @@ def _log_history(
     from bkctl.storage.url import open_storage
 
     cipher = sources.encryption.cipher()
+    wait_for_source(sources, start_ts, end_ts)
     with contextlib.ExitStack() as stack:
         log = stack.enter_context(sources.log.open())
         checkpoint, later = log.range.end_ts, None

@@ -17,7 +17,12 @@ from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import FromClock, only_if_given, option
 from bkctl.commands.history.notes import admit_notes
 from bkctl.commands.history.selection import Selection
-from bkctl.commands.history.sources import HistorySources, open_history, reads_stores
+from bkctl.commands.history.sources import (
+    HistorySources,
+    open_history,
+    reads_stores,
+    wait_for_source,
+)
 from bkctl.commands.history.undo_hold import UndoHold
 from bkctl.commands.history.undo_remains import UNCERTAIN, plan_remains
 from bkctl.commands.options.output import Output
@@ -272,6 +277,7 @@ def _plan_exactly(
     from bkctl.history.sources.stores import StoreHistory
 
     start_ts = selection.checked_start()
+    wait_for_source(sources, start_ts, selection.end_ts or max(selection.txns))
     with contextlib.ExitStack() as stack:
         # The writes after the selected ones are needed too, but backups do not have them.
         history = stack.enter_context(

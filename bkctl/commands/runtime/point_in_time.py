@@ -36,6 +36,7 @@ def replayed(
     their gaps. The cluster at `pd` is used to detect gaps, if it wrote the log. `skips_damaged` is
     the value of --skip-damaged.
     """
+    from bkctl.commands.runtime.log_wait import wait_for_log
     from bkctl.maintain.fetch.progress import FetchProgress
     from bkctl.pitr.log.damage import LogSalvage
     from bkctl.pitr.replay.backup import replaying
@@ -54,6 +55,8 @@ def replayed(
             if not skips_damaged:  # Otherwise the command salvages the result, and checks that.
                 raise
 
+    if request.backup.at is not None:
+        wait_for_log(options, int(request.backup.at), "at", pd, tls)
     started_at, check = time.monotonic(), request.preview
     request = replace(request, show=show, preview=preview if check else None)
     with ExitStack() as stack:

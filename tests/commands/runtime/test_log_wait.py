@@ -1,0 +1,78 @@
+"""A command waits for a running log's next flush, but not for a log that has stopped."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from bkctl.clients.etcd.log_state import read_idle_state
+from bkctl.clients.pd import PdClient
+from bkctl.codec.tso import compose
+from bkctl.commands.runtime import log_wait
+from tests.support.br.table_backups import row_key
+from tests.support.console import bkctl
+from tests.support.fake_cluster.cluster import Cluster
+from tests.support.pitr.scenes import PLAIN, Scene
+
+pytestmark = pytest.mark.usefixtures("one_process")
+
+CHECKPOINT, WANTED = compose(10_000), compose(20_000)
+GET = "get", row_key(PLAIN, 3).hex(), "--at"
+CHANGES = "changes", "--filter", "shop.plain", "--start-ts", 10, "--end-ts"
+UNDO = "undo", "--filter", "shop.empty", "--start-ts", 10, "--end-ts"
+
+
+@pytest.fixture
+def site(tmp_path, monkeypatch):
+    scene = Scene(tmp_path)
+    scene.write(PLAIN, 3, CHECKPOINT - 5)
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(CHECKPOINT)
+    site = SimpleNamespace(now=30.0, flushes_at=float("inf"), source=source)
+
+    def sleep(seconds):
+        site.now += seconds
+        if site.now >= site.flushes_at:
+            scene.write(PLAIN, 3, WANTED - 5)
+            scene.log.finish(WANTED + 1)
+
+    monkeypatch.setattr(log_wait, "time", lambda: site.now)
+    monkeypatch.setattr(log_wait, "sleep", sleep)
+    return site
+
+
+@pytest.mark.parametrize("words", [GET, CHANGES, UNDO], ids=["get", "changes", "undo"])
+def test_the_next_flush_is_awaited(site, words):
+    site.flushes_at = 40
+    done = bkctl(*words, WANTED, *site.source)
+    assert "br operator force-flush" in done.stderr
+    assert site.now == 42
+    again = bkctl(*words, WANTED, *site.source)
+    assert (done.code, done.stdout) == (again.code, again.stdout)
+    assert done.code in (0, 8), done.stderr
+    assert "waiting" not in again.stderr
+
+
+@pytest.mark.parametrize(("now", "ends_at"), [(300, 312), (315, 315)])
+@pytest.mark.parametrize("words", [GET, CHANGES], ids=["get", "changes"])
+def test_the_wait_ends_when_the_flush_is_overdue(site, words, now, ends_at):
+    site.now = now
+    done = bkctl(*words, WANTED, *site.source)
+    assert (done.code, site.now) == (2, ends_at)
+    assert "repeat this command" in done.stderr
+    assert f"{words[-1]} {CHECKPOINT}" in done.stderr
+
+
+@pytest.mark.parametrize(("now", "at"), [(30, compose(3600_000)), (3600, WANTED)])
+def test_a_future_time_and_an_old_log_are_refused_at_once(site, now, at):
+    site.now = now
+    assert (bkctl(*GET, at, *site.source).code, site.now) == (2, now)
+
+
+def test_the_cluster_knows_whether_its_task_runs(tmp_path):
+    task = {b"/tidb/br-stream/info/a": b"\x10\x05", b"/tidb/br-stream/ranges/a/t": b"u"}
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        cluster.placement.etcd = task
+        assert (read_idle_state(pd, 5), read_idle_state(pd, 4)) == ("", "stopped")
+        cluster.placement.etcd = task | {b"/tidb/br-stream/pause/a": b""}
+        assert read_idle_state(pd, 5) == "paused"
