@@ -70,8 +70,8 @@ class SqlServer(Struct, frozen=True):
 class SqlError(ClusterError):
     """A statement failed. `code` is the MySQL error number."""
 
-    def __init__(self, message: str, code: int) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, code: int, *, remedy: str = "") -> None:
+        super().__init__(message, remedy=remedy)
         self.code = code
 
 

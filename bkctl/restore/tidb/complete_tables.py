@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 
 from msgspec.structs import replace
 
@@ -18,7 +19,7 @@ from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
 from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
 from bkctl.restore.tidb.references import Reference, above_children
 from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.restore.tidb.session import RestoreSession
+from bkctl.restore.tidb.session import LimitError, RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import UTC, WriteRules, describe_full_counter
 from bkctl.tidb.schema import repair_statements as repair
@@ -58,7 +59,8 @@ class TableCompleter:
 
     `check_seconds` is the time spent in ADMIN CHECK TABLE. `counters` has the definitions of the
     completed tables with the counter values that they must have. `changed` has a message for each
-    table whose row count differs because it was in use, under its final name.
+    table whose row count differs because it was in use, under its final name, and for each check
+    that a limit of the cluster has stopped.
 
     The rows of such a table are always counted, and those of the others if `counts_rows`.
     """
@@ -76,6 +78,7 @@ class TableCompleter:
         self._checks_indexes, self._counts_rows = checks_indexes, counts_rows
         self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
         self._is_replicated = is_replicated
+        self._unchecked: set[TableName] = set()
         self.changed: list[str] = []
         self.check_seconds = 0.0
         self.counters: dict[TableName, Table] = {}
@@ -102,7 +105,7 @@ class TableCompleter:
             if problem := self._problem_with(each, record.rows, is_checked=is_checked):
                 return problem
             with self._checkpoint.changing():
-                if self._checks_indexes:
+                if self._checks_indexes and each.new_name not in self._unchecked:
                     record.stage = Stage.CHECKED
                 record.keep_notes(self._tables.notes[each.new_name])
             if not each.table.temp_table_type:
@@ -210,7 +213,9 @@ class TableCompleter:
         name, count, is_in_place = self._name(each), rows, each.new_name in self._tables.in_place
         try:
             if is_in_place or self._counts_rows:
-                count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}{NO_INDEX}")[0][0])
+                query = f"SELECT COUNT(*) FROM {quoted(*each.new_name)}{NO_INDEX}"
+                with self._unless_limited(each, f"that it has {rows:,} rows", query):
+                    count = int(self._sql.rows(f"SELECT COUNT(*) FROM {name}{NO_INDEX}")[0][0])
             if count != rows and is_in_place:
                 self.changed.append(
                     f"table {each.display_name} has {count:,} rows, but {rows:,} were restored; "
@@ -221,13 +226,27 @@ class TableCompleter:
             # TiDB cannot check temporary tables, and stores no rows of them.
             if self._checks_indexes and not is_checked and not each.table.temp_table_type:
                 started_at = time.monotonic()
+                statement = f"ADMIN CHECK TABLE {quoted(*each.new_name)}"
                 try:
-                    self._check_in_zone(each)
+                    with self._unless_limited(each, "its indexes", statement):
+                        self._check_in_zone(each)
                 finally:
                     self.check_seconds += time.monotonic() - started_at
         except StatementRejectedError as e:
             return f"the restored table failed TiDB's check: {e}"
         return ""
+
+    @contextmanager
+    def _unless_limited(self, each: ChosenTable, what: str, statement: str) -> Iterator[None]:
+        """Leave a check to the user, as `statement`, if a limit of the cluster stops it."""
+        try:
+            yield
+        except LimitError as e:
+            self._unchecked.add(each.new_name)
+            self.changed.append(
+                f"table {each.display_name} is restored, but TiDB has not checked {what}, because "
+                f"{e}. Then run: {private(statement)}"
+            )
 
     def _check_in_zone(self, each: ChosenTable) -> None:
         """Check a table in the server's time zone if its index entries can depend on that.

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.restore.tidb.backed_up_tables import physical_ids
 from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.restore.tidb.session import RestoreSession
+from bkctl.restore.tidb.session import LimitError, RestoreSession
 from bkctl.restore.tidb.ttl import set_ttl
 from bkctl.tidb.rewrite.expressions import Expressions
 from bkctl.tidb.rewrite.write_rules import (
@@ -76,7 +76,7 @@ class PutBack:
         try:
             is_safe = self._matches and self._doubles_no_rows() and self._fits_zone()
             return [*self._statements()] if is_safe else []
-        except StatementRejectedError as e:
+        except (StatementRejectedError, LimitError) as e:
             self.notes.append(f"no statements are printed, because a query failed: {e}")
             return []
 

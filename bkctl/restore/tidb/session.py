@@ -17,7 +17,36 @@ from bkctl.tidb.rewrite.write_rules import SERVER_ZONE_QUERY, UTC, server_zone
 from bkctl.tidb.schema.ddl import string_literal
 from bkctl.verdict.notice import Notify, routine
 
-_INTERRUPTED = 1317
+_INTERRUPTED, _UNKNOWN_ERROR = 1317, 1105
+_GROUP = (
+    "a resource group stopped the statement",
+    "lift the group's QUERY_LIMIT, RU_PER_SEC or QUERY WATCH, or use a --tidb-user outside it",
+)
+_MEMORY = (
+    "a memory limit stopped the statement",
+    "raise the global tidb_mem_quota_query or tidb_server_memory_limit, or use another TiDB server",
+)
+_DISK = "TiDB lacks disk space for the statement", "free space in its temporary directories"
+# What has stopped a statement, and what helps, by error number. Source: TiDB's pkg/errno.
+_LIMITS = {
+    _INTERRUPTED: ("the statement was killed", "exempt --tidb-user from what kills long queries"),
+    3024: ("a time limit stopped the statement", "remove the binding that sets that limit"),
+    8274: ("a limit on keys stopped the statement", "raise the global tidb_max_keys_read"),
+    8276: ("TiKV lacks disk space for the statement", "free space, and resume the DDL job"),
+    **dict.fromkeys((8001, 8175, 8176), _MEMORY),
+    **dict.fromkeys((8252, 8253, 8254), _GROUP),
+    8256: _DISK,
+}
+# TiDB has no numbers for these, or had none before 7.5.
+_UNNUMBERED_LIMITS = {
+    "exceeding the allowed memory limit": _MEMORY,
+    "Out Of Memory Quota": _MEMORY,
+    "Out Of Global": _MEMORY,
+    "Out Of Quota For Local Temporary Space": _DISK,
+}
+# PD, TiKV or a Region is busy or cannot be reached. TiDB has then retried for about 40 seconds.
+_STALLS = frozenset({9001, 9002, 9003, 9004, 9005, 9010, 9011})
+_READ_ATTEMPTS = 3
 _POLL_SECONDS = 0.5
 _ENDED = ("synced", "cancelled", "rollback done")
 
@@ -48,21 +77,41 @@ def sql_phase(name: str) -> Iterator[None]:
         yield
 
 
+class LimitError(SqlError):
+    """A limit or a kill has stopped a statement, which says nothing about the data."""
+
+    def __init__(self, error: SqlError, cause: str, remedy: str) -> None:
+        super().__init__(f"{cause} ({error})", error.code, remedy=remedy)
+
+
+def _reinterpret(error: StatementRejectedError) -> SqlError:
+    """Return `error`, or another class of error if it shows only the state of the cluster."""
+    limit = _LIMITS.get(error.code)
+    if error.code == _UNKNOWN_ERROR:
+        limit = next((e for words, e in _UNNUMBERED_LIMITS.items() if words in str(error)), None)
+    if limit is not None:
+        return LimitError(error, *limit)
+    return SqlError(str(error), error.code) if error.is_about_cluster else error
+
+
 class RestoreSession(SqlClient):
     """A session in which StatementRejectedError says something about the statement or its table.
 
     Such an error leaves out a table or a foreign key, or fails a table's check. One that only shows
     the state of the cluster is a plain SqlError, which ends the restore so that it can be resumed.
+    So does a LimitError, unless the restore can do without the statement.
     """
 
     def rows(self, statement: str, *values: object) -> Sequence[tuple[Any, ...]]:
-        """Run a statement and return its rows, or raise SqlError."""
-        try:
-            return super().rows(statement, *values)
-        except StatementRejectedError as e:
-            if e.is_about_cluster:
-                raise SqlError(str(e), e.code) from None
-            raise
+        """Run a statement and return its rows, or raise SqlError. A read outlasts a stall."""
+        attempts = _READ_ATTEMPTS if statement.startswith(("SELECT", "ADMIN", "ANALYZE")) else 1
+        while True:
+            attempts -= 1
+            try:
+                return super().rows(statement, *values)
+            except StatementRejectedError as e:
+                if not (attempts and e.code in _STALLS):
+                    raise _reinterpret(e) from None
 
     @cached_property
     def server_zone(self) -> str:
@@ -86,16 +135,16 @@ class RestoreSession(SqlClient):
     def rows_until(self, deadline: float, statement: str) -> Sequence[tuple[Any, ...]]:
         """Run a statement that the restore can do without, until a `time.monotonic` deadline.
 
-        Raise StatementRejectedError if it has not ended by then.
+        Raise StatementRejectedError if it has not ended by then, or if a limit stops it.
         """
         if time.monotonic() < deadline:
             ids = [int(each) for (each,) in self.rows("SELECT CONNECTION_ID()")]
             try:
                 with _Watcher(lambda: self._kill(ids, deadline)):
                     return self.rows(statement)
-            except SqlError as e:
+            except LimitError as e:
                 if e.code != _INTERRUPTED or time.monotonic() < deadline:
-                    raise
+                    raise StatementRejectedError(e.problem, e.code) from None
         raise StatementRejectedError("it would have delayed the restore", _INTERRUPTED)
 
     def _kill(self, ids: Sequence[int], deadline: float) -> None:

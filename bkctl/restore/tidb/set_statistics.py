@@ -17,7 +17,7 @@ from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.progress import TableProgress
 from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.restore.tidb.session import RestoreSession, sql_phase
+from bkctl.restore.tidb.session import LimitError, RestoreSession, sql_phase
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Table
@@ -68,8 +68,8 @@ def set_statistics(
         try:
             with sql_phase(f"TiDB is counting the rows of {each.display_name}"):
                 counts.update(count_partitions(sql, name, table))
-        except StatementRejectedError as e:
-            left[-1].failure = str(e)
+        except (StatementRejectedError, LimitError) as e:
+            left[-1].failure = e.problem
     # The counts are written afterwards, because they would start TiDB's automatic analysis.
     with sql_phase("setting the statistics of the tables that were not analyzed"):
         copier = StatisticsCopier(sql, source.statistics, tso)
@@ -79,8 +79,8 @@ def set_statistics(
                 for id, rows in one.copy.counts.items():
                     if id not in one.copy.done:
                         sql.rows(_SET_COUNT, tso(), id, rows, rows)
-            except StatementRejectedError as e:
-                one.failure = str(e)
+            except (StatementRejectedError, LimitError) as e:
+                one.failure = e.problem
             # With the row count, TiDB analyzes the table by itself.
             note = _describe(one)
             tables.notes[one.chosen.new_name].append(note if one.failure else routine(note))

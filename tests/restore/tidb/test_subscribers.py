@@ -305,6 +305,49 @@ def test_a_safe_point_of_an_unlisted_service_means_transactions(site, service, e
     assert bool(site.ingested) == is_ingested
 
 
+def test_a_log_safe_point_counts_in_a_release_whose_tasks_may_have_other_keys(site):
+    site.cluster.placement.service_safe_points["log-backup-coordinator"] = 1, 1 << 40
+    site.cluster.state.version = "10.0.0"
+    site.assert_exact(site.restore())
+    assert site.ingested == []
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "limit"),
+    [
+        (8253, "identified as runaway query", "QUERY_LIMIT"),
+        (8175, "cancelled", "tidb_mem_quota_query"),
+        (1105, "cancelled due to exceeding the allowed memory limit", "tidb_mem_quota_query"),
+        (1317, "interrupted", "killed"),
+    ],
+)
+def test_a_check_that_a_limit_stops_is_left_to_the_user(site, code, message, limit):
+    def stop():
+        raise SqlProblem(code, message)
+
+    site.after(("ADMIN CHECK", "ANALYZE"), stop)
+    done = site.restore()
+    assert (done.code, len(site.statements("RENAME"))) == (8, 1), done.stderr
+    assert limit in done.stderr
+    assert "run: ADMIN CHECK TABLE `shop`.`orders`" in done.stderr
+    assert "failed TiDB's check" not in done.stderr
+
+
+def test_a_limit_on_a_needed_statement_is_named_and_the_restore_resumes(site):
+    site.after("CREATE TABLE", lambda: reject(8254))
+    stopped = site.restore()
+    assert (stopped.code, site.statements("RENAME")) == (1, []), stopped.stderr
+    assert "QUERY WATCH" in stopped.stderr
+    site.sql.answer = site.tidb.answer
+    site.assert_exact(site.restore("--resume"))
+
+
+def test_a_check_is_repeated_after_a_stall(site):
+    site.after("ADMIN CHECK", lambda: len(site.statements("ADMIN CHECK")) > 2 or reject(9005))
+    site.assert_exact(site.restore())
+    assert len(site.statements("ADMIN CHECK")) == 3
+
+
 def test_unknown_safe_points_do_not_prevent_a_restore(site, monkeypatch):
     def refuse(*args):
         raise UsageError("PD answered with 500")
