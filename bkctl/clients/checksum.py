@@ -158,7 +158,7 @@ class Checksums:
         self, client: StoreClient, keys: KeySet, limit: int
     ) -> tuple[Any, KeySet]:
         start = keys.ranges[0].start_key
-        deadline, failing, was_locked = client.pd.deadline(_RETRY_SECONDS), 0, False
+        deadline, failing, was_locked = client.pd.region_deadline(_RETRY_SECONDS), 0, False
 
         def method(services: Services) -> Any:
             return partial(self._send_in_turn, services, deadline)

@@ -25,7 +25,7 @@ from bkctl.clients.messages import read_region
 from bkctl.codec.proto import metapb_pb2, pdpb_pb2
 from bkctl.codec.tso import compose
 from bkctl.errors import ClusterError, UsageError
-from bkctl.process import progress
+from bkctl.process import heartbeat, progress
 from bkctl.process.deadline import FIRST_CONTACT_SECONDS, Deadline, RetryCause
 from bkctl.process.threads import Threads
 from bkctl.regions.region import Region
@@ -91,11 +91,12 @@ class PdClient:
         tls: Tls | None = None,
         *,
         seconds: float = DEADLINE_SECONDS,
+        stall_seconds: float = 0.0,
     ) -> None:
         """Find the PD leader through `endpoints`: comma-separated HOST:PORT addresses or URLs.
 
-        `seconds` is the time limit for each request. Raise UsageError if no endpoint is a
-        responding PD.
+        `seconds` is the time limit for each request. Requests to PD, and those to a Region, are
+        retried for at least `stall_seconds`. Raise UsageError if no endpoint is a responding PD.
         """
         self._endpoints = tuple(
             each.strip().rstrip("/") for each in endpoints.split(",") if each.strip()
@@ -105,7 +106,8 @@ class PdClient:
                 f"--pd {endpoints!a} contains no address; check --pd: HOST:PORT[,HOST:PORT...] is "
                 "the expected format"
             )
-        self._seconds, self._ended = seconds, threading.Event()
+        self._seconds, self._ended = max(seconds, stall_seconds), threading.Event()
+        self._stall_seconds = stall_seconds
         self._tls, self._channels = tls, Channels(tls)
         self._lock = threading.Lock()
         self._members: tuple[str, ...] = ()
@@ -202,6 +204,10 @@ class PdClient:
         `seconds` defaults to the client's time limit for requests.
         """
         return Deadline(self._seconds if seconds is None else seconds, self._ended)
+
+    def region_deadline(self, seconds: float) -> Deadline:
+        """Return the deadline of a request to a Region: `seconds`, or this client's longer one."""
+        return self.deadline(max(seconds, self._stall_seconds))
 
     @contextmanager
     def ending(self) -> Iterator[None]:
@@ -477,6 +483,7 @@ class PdClient:
             if self._route != self._leader:
                 known = (*self._endpoints, *self._members)
             for endpoint in routes.silent_last(dict.fromkeys(known)):
+                heartbeat.alive()  # The retries can take longer than a worker may be silent.
                 problem = self._ask_member(endpoint, deadline)
                 if problem is None:
                     return

@@ -21,7 +21,7 @@ from bkctl.clients.refusals import RegionRefusedError, UnknownRequestError, refu
 from bkctl.codec import memcomparable
 from bkctl.codec.proto import errorpb_pb2, import_service_pb2, kvrpcpb_pb2, metapb_pb2
 from bkctl.errors import ClusterError
-from bkctl.process import progress
+from bkctl.process import heartbeat, progress
 from bkctl.process.deadline import RetryCause
 from bkctl.regions.region import Peer, Region
 
@@ -165,7 +165,7 @@ class StoreClient:
         request_for: Callable[[Region], Request],
         seconds: float,
     ) -> tuple[Response, Region]:
-        deadline = self.pd.deadline(seconds)
+        deadline = self.pd.region_deadline(seconds)
         while True:
             region = self.region_of(key)
             try:
@@ -189,6 +189,7 @@ class StoreClient:
         """
         import grpc
 
+        heartbeat.alive()  # The retries can take longer than a worker may be silent.
         peer = region.leader or _first_to_ask(region)
         request.context.CopyFrom(context_of(region, peer, self.api_version))
         request.context.resolved_locks.extend(tuple(self.bypassed))

@@ -69,7 +69,7 @@ def keys_per_scattered_region(keys: int, stores: int) -> int:
 def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
     """Split Regions at the sorted user keys; raise ClusterError if a split takes too long."""
     keys, first = _region_bounds(stores, keys), 0
-    deadline = stores.pd.deadline(DEADLINE_SECONDS)
+    deadline = stores.pd.region_deadline(DEADLINE_SECONDS)
     while first < len(keys):
         region = stores.region_of(keys[first])
         bounds = [stores.region_key(key) for key in keys[first : first + _AT_ONCE]]
@@ -86,7 +86,7 @@ def split_regions(stores: StoreClient, keys: Sequence[bytes]) -> None:
                 continue
             stores.learn(answer.regions, region)
         first += inside
-        deadline = stores.pd.deadline(DEADLINE_SECONDS)
+        deadline = stores.pd.region_deadline(DEADLINE_SECONDS)
 
 
 def _region_bounds(stores: StoreClient, keys: Sequence[bytes]) -> Sequence[bytes]:

@@ -30,7 +30,7 @@ def answers_by_region[Item](
     A retry may execute a request twice. Raise ClusterError if a Region does not respond in time.
     """
     first = 0
-    deadline = stores.pd.deadline(DEADLINE_SECONDS)
+    deadline = stores.pd.region_deadline(DEADLINE_SECONDS)
     while first < len(items):
         region = stores.region_of(key_of(items[first]))
         end = stores.user_key(region.end_key)
@@ -45,4 +45,4 @@ def answers_by_region[Item](
         progress.made()
         yield batch, answer
         first += len(batch)
-        deadline = stores.pd.deadline(DEADLINE_SECONDS)
+        deadline = stores.pd.region_deadline(DEADLINE_SECONDS)

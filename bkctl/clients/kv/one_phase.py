@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from bkctl.clients.kv.locks import LockResolver, check_answer
 from bkctl.clients.refusals import RegionRefusedError
-from bkctl.clients.tikv import StoreClient
+from bkctl.clients.tikv import DEADLINE_SECONDS, StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import Op, PrewriteRequest, PrewriteResponse
 from bkctl.codec.string_assembly import concatenated
 from bkctl.codec.strings import I64, U8, ByteStrings, Mask
@@ -117,6 +117,14 @@ class OnePhaseWriter(Struct, frozen=True):
                 deadline.wait(RetryCause.BUSY, str(lock))
                 break
         return not answer.errors
+
+
+def write_marker(stores: StoreClient, key: bytes, value: bytes | None) -> None:
+    """Write one key of bkctl's own, or delete it if `value` is None."""
+    seconds = stores.pd.region_deadline(DEADLINE_SECONDS).left
+    writer = OnePhaseWriter(stores, seconds, take=None, guard=lambda: None)
+    keys, values = ByteStrings.of([key]), ByteStrings.of([value or b""])
+    writer.overwrite(keys, values, np.array([value is None]))
 
 
 def rest_after(answer: PrewriteResponse) -> float:

@@ -107,7 +107,7 @@ def _pages(
     Many callers need only the first pairs, so `limits` takes over only after one full page.
     """
     key, is_long = start, False
-    deadline = stores.pd.deadline(DEADLINE_SECONDS)
+    deadline = stores.pd.region_deadline(DEADLINE_SECONDS)
     while True:
         limit, stop = (limits.at(key) if limits and is_long else None) or (guess, end)
         found, region = ask(key, stop, limit, False)
@@ -122,7 +122,7 @@ def _pages(
         keys, values = (ByteStrings.of(list(map(field, pairs))) for field in (_KEY, _VALUE))
         if pairs:
             yield keys, values
-        deadline = stores.pd.deadline(DEADLINE_SECONDS)
+        deadline = stores.pd.region_deadline(DEADLINE_SECONDS)
         if len(pairs) < limit:
             key = min(filter(None, (stop, stores.user_key(region.end_key))), default=b"")
             if not key or (end and key >= end):

@@ -10,6 +10,7 @@ lock checks the primary and resolves the lock. Source: client-go's txnkv/transac
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -22,7 +23,7 @@ from bkctl.codec.proto.kvrpcpb_pb2 import KeyError as Refusal
 from bkctl.codec.proto.kvrpcpb_pb2 import Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
-from bkctl.process import interrupts
+from bkctl.process import interrupts, progress
 from bkctl.process.deadline import RetryCause
 from bkctl.user_data import private_key
 
@@ -32,8 +33,9 @@ Change = tuple[bytes, "bytes | None"]
 # TiKV accepts requests of just under 8 MiB, and values of up to 6 MiB.
 _REQUEST_BYTES = 256 << 10
 _REQUEST_KEYS = 1024
-# The lock TTL is a fixed time plus an allowance for the number of keys.
-_LOCK_SECONDS = 10.0
+# The lock TTL is TiDB's, plus an allowance for the number of keys. Heartbeats renew it.
+_LOCK_SECONDS = 20.0
+_HEARTBEAT_SECONDS = 2.0
 _KEYS_A_SECOND = 2000
 _OTHERS_SECONDS = 25.0
 _AGAIN = "nothing is written; try again"
@@ -65,13 +67,55 @@ class Transaction:
         a rollback. Signals can interrupt only the prewrite.
         """
         try:
-            self.prewrite()
-            with interrupts.deferred():
-                return self.commit(check)
+            with self.kept_alive():
+                self.prewrite()
+                with interrupts.deferred():
+                    return self.commit(check)
         except BaseException:
             with interrupts.deferred():
                 self.roll_back()
             raise
+
+    @contextlib.contextmanager
+    def kept_alive(self) -> Iterator[None]:
+        """Renew the primary lock during the `with` block, however long another Region stalls.
+
+        Otherwise a changefeed, or any reader of the keys, rolls the transaction back.
+        """
+        ended = threading.Event()
+
+        def keep() -> None:
+            progress.ignore_this_thread()
+            while not ended.wait(_HEARTBEAT_SECONDS):
+                # If all renewals fail and the lock is removed, the commit reports that.
+                with contextlib.suppress(ClusterError):
+                    self._renew()
+
+        thread = threading.Thread(target=keep, daemon=True, name="transaction-heartbeat")
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            with self._stores.pd.ending():
+                thread.join()
+
+    def _renew(self) -> None:
+        if self._started_at:
+            request = kvrpcpb_pb2.TxnHeartBeatRequest(
+                primary_lock=self._primary,
+                start_version=self._start_ts,
+                advise_lock_ttl=self._ttl_ms(),
+            )
+            region = self._stores.region_of(self._primary)
+            self._stores.try_region(
+                region, lambda store: store.tikv.KvTxnHeartBeat, request, _HEARTBEAT_SECONDS
+            )
+
+    def _ttl_ms(self) -> int:
+        """Return the TTL, counted from `start_ts`, of a lock that is written or renewed now."""
+        seconds = time.monotonic() - self._started_at + _LOCK_SECONDS + self._count / _KEYS_A_SECOND
+        return self._initial_age_ms + int(seconds * 1000)
 
     def prewrite(self) -> None:
         """Lock all keys of the transaction, which is the first phase of two-phase commit.
@@ -114,14 +158,11 @@ class Transaction:
         deadline = self._stores.pd.deadline(_OTHERS_SECONDS)
 
         def make(changes: Sequence[Change]) -> kvrpcpb_pb2.PrewriteRequest:
-            seconds = (
-                time.monotonic() - self._started_at + _LOCK_SECONDS + self._count / _KEYS_A_SECOND
-            )
             return kvrpcpb_pb2.PrewriteRequest(
                 mutations=map(_mutation, changes),
                 primary_lock=self._primary,
                 start_version=self._start_ts,
-                lock_ttl=self._initial_age_ms + int(seconds * 1000),
+                lock_ttl=self._ttl_ms(),
                 txn_size=self._count,
                 # This lets readers push the commit timestamp instead of waiting.
                 min_commit_ts=self._start_ts + 1,

@@ -342,6 +342,28 @@ class CheckTxnStatusResponse(_message.Message):
     lock_info: LockInfo
     def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ..., lock_ttl: _Optional[int] = ..., commit_version: _Optional[int] = ..., action: _Optional[_Union[Action, str]] = ..., lock_info: _Optional[_Union[LockInfo, _Mapping]] = ...) -> None: ...
 
+class TxnHeartBeatRequest(_message.Message):
+    __slots__ = ("context", "primary_lock", "start_version", "advise_lock_ttl")
+    CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    PRIMARY_LOCK_FIELD_NUMBER: _ClassVar[int]
+    START_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ADVISE_LOCK_TTL_FIELD_NUMBER: _ClassVar[int]
+    context: Context
+    primary_lock: bytes
+    start_version: int
+    advise_lock_ttl: int
+    def __init__(self, context: _Optional[_Union[Context, _Mapping]] = ..., primary_lock: _Optional[bytes] = ..., start_version: _Optional[int] = ..., advise_lock_ttl: _Optional[int] = ...) -> None: ...
+
+class TxnHeartBeatResponse(_message.Message):
+    __slots__ = ("region_error", "error", "lock_ttl")
+    REGION_ERROR_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    LOCK_TTL_FIELD_NUMBER: _ClassVar[int]
+    region_error: _errorpb_pb2.Error
+    error: KeyError
+    lock_ttl: int
+    def __init__(self, region_error: _Optional[_Union[_errorpb_pb2.Error, _Mapping]] = ..., error: _Optional[_Union[KeyError, _Mapping]] = ..., lock_ttl: _Optional[int] = ...) -> None: ...
+
 class CheckSecondaryLocksRequest(_message.Message):
     __slots__ = ("context", "keys", "start_version")
     CONTEXT_FIELD_NUMBER: _ClassVar[int]

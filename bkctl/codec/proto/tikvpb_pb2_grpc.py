@@ -55,6 +55,11 @@ class TikvStub:
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckTxnStatusRequest.SerializeToString,
                 response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckTxnStatusResponse.FromString,
                 _registered_method=True)
+        self.KvTxnHeartBeat = channel.unary_unary(
+                '/tikvpb.Tikv/KvTxnHeartBeat',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.TxnHeartBeatRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.TxnHeartBeatResponse.FromString,
+                _registered_method=True)
         self.KvCheckSecondaryLocks = channel.unary_unary(
                 '/tikvpb.Tikv/KvCheckSecondaryLocks',
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckSecondaryLocksRequest.SerializeToString,
@@ -139,6 +144,12 @@ class TikvServicer:
         raise NotImplementedError('Method not implemented!')
 
     def KvCheckTxnStatus(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KvTxnHeartBeat(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -238,6 +249,11 @@ def add_TikvServicer_to_server(servicer, server):
                     servicer.KvCheckTxnStatus,
                     request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckTxnStatusRequest.FromString,
                     response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckTxnStatusResponse.SerializeToString,
+            ),
+            'KvTxnHeartBeat': grpc.unary_unary_rpc_method_handler(
+                    servicer.KvTxnHeartBeat,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.TxnHeartBeatRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.TxnHeartBeatResponse.SerializeToString,
             ),
             'KvCheckSecondaryLocks': grpc.unary_unary_rpc_method_handler(
                     servicer.KvCheckSecondaryLocks,
@@ -408,6 +424,33 @@ class Tikv:
             '/tikvpb.Tikv/KvCheckTxnStatus',
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckTxnStatusRequest.SerializeToString,
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.CheckTxnStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KvTxnHeartBeat(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tikvpb.Tikv/KvTxnHeartBeat',
+            bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.TxnHeartBeatRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.TxnHeartBeatResponse.FromString,
             options,
             channel_credentials,
             insecure,

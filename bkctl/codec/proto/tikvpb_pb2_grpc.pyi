@@ -19,6 +19,7 @@ class TikvStub:
     KvScan: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ScanRequest, _kvrpcpb_pb2.ScanResponse]
     KvScanLock: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ScanLockRequest, _kvrpcpb_pb2.ScanLockResponse]
     KvCheckTxnStatus: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.CheckTxnStatusRequest, _kvrpcpb_pb2.CheckTxnStatusResponse]
+    KvTxnHeartBeat: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.TxnHeartBeatRequest, _kvrpcpb_pb2.TxnHeartBeatResponse]
     KvCheckSecondaryLocks: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.CheckSecondaryLocksRequest, _kvrpcpb_pb2.CheckSecondaryLocksResponse]
     KvResolveLock: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ResolveLockRequest, _kvrpcpb_pb2.ResolveLockResponse]
     KVPessimisticRollback: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.PessimisticRollbackRequest, _kvrpcpb_pb2.PessimisticRollbackResponse]
@@ -60,6 +61,13 @@ class TikvServicer(metaclass=_abc_1.ABCMeta):
         request: _kvrpcpb_pb2.CheckTxnStatusRequest,
         context: _grpc.ServicerContext,
     ) -> _kvrpcpb_pb2.CheckTxnStatusResponse: ...
+
+    @_abc_1.abstractmethod
+    def KvTxnHeartBeat(
+        self,
+        request: _kvrpcpb_pb2.TxnHeartBeatRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.TxnHeartBeatResponse: ...
 
     @_abc_1.abstractmethod
     def KvCheckSecondaryLocks(

@@ -111,7 +111,7 @@ def _connect(target: Target) -> StoreClient:
     if target.alternatives:
         use_alternatives(target.alternatives)
     adopt_blocked(target.blocked)
-    pd = PdClient(target.pd, target.tls)
+    pd = PdClient(target.pd, target.tls, stall_seconds=target.deadline)
     if pd.cluster_id != target.cluster_id:
         pd.close()
         raise ClusterError(

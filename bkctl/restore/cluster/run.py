@@ -29,8 +29,9 @@ from msgspec.structs import replace
 from bkctl.clients.health.blocked_stores import check_stores
 from bkctl.clients.ingest.splitting import split_and_scatter, split_regions
 from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.one_phase import write_marker
 from bkctl.clients.kv.raw_writes import RawChange, write_raw
-from bkctl.clients.kv.transaction import Transaction, write_rollback
+from bkctl.clients.kv.transaction import write_rollback
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_http.pd_config import PdConfig
 from bkctl.clients.tikv import StoreClient
@@ -203,7 +204,9 @@ class _ClusterRestore:
     ) -> None:
         """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
         self._request, self._plan = request, plan
-        self._pd = pd = stack.enter_context(PdClient(request.pd, request.tls))
+        self._pd = pd = stack.enter_context(
+            PdClient(request.pd, request.tls, stall_seconds=request.deadline)
+        )
         self._warn: Notify = warn or (lambda message: None)
         check_stores(pd, self._warn)
         self._layout = Layout.of(plan)
@@ -512,7 +515,7 @@ class _ClusterRestore:
             write_raw(self._stores, "", [RawChange(self._mark.start_key, value)])
             return
         stores = StoreClient(self._pd)  # With API V2, only a V1 request can write a meta key.
-        Transaction(stores, self._pd.tso(), [(self._mark.start_key, value)], 1).run()
+        write_marker(stores, self._mark.start_key, value)
 
     def _loader(self, folder: Path) -> Loader:
         return self._request.loader(self._stores, self._layout, folder, self._checkpoint.guard)

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from bkctl.clients.health.blocked_stores import check_stores
 from bkctl.clients.ingest.splitting import split_regions
 from bkctl.clients.kv.locks import LockResolver, OpenLock
+from bkctl.clients.kv.one_phase import write_marker
 from bkctl.clients.kv.raw_writes import RawChange, write_raw
 from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
@@ -124,8 +125,7 @@ class Announcer:
             self._write(record, deletes=True)
 
     def _write(self, record: IngestRecord, *, deletes: bool = False) -> None:
-        change = record.key, None if deletes else record.value
-        Transaction(self._stores, self._stores.pd.tso(), [change], 1).run()
+        write_marker(self._stores, record.key, None if deletes else record.value)
 
 
 class AsNewResult(Struct, frozen=True):
@@ -192,7 +192,7 @@ def put_back(
         _check_backup(chain, request)
         for warning in chain.warnings:
             warn(warning)
-        pd = stack.enter_context(PdClient(request.pd, request.tls))
+        pd = stack.enter_context(PdClient(request.pd, request.tls, stall_seconds=request.deadline))
         check_stores(pd, warn)
         hold = stack.enter_context(GcHold(OnlineCluster(request.pd, request.tls), 0, warn))
         if chain.newest[1].cluster_id not in (0, pd.cluster_id):
@@ -461,9 +461,10 @@ class _OverwriteRun:
             self._scope.check(self._reader(commit_ts))
 
         try:
-            transaction.prewrite()
-            with interrupts.handled_by(_ignore_signal):
-                return transaction.commit(check)
+            with transaction.kept_alive():
+                transaction.prewrite()
+                with interrupts.handled_by(_ignore_signal):
+                    return transaction.commit(check)
         except BaseException:
             with interrupts.handled_by(_ignore_signal):
                 transaction.roll_back()
@@ -582,7 +583,7 @@ class _Overwriter(Struct, frozen=True):
 
     def wait_for_locks(self, ts: int) -> None:
         """Wait until no transaction lock blocks a read at `ts`; raise ClusterError on timeout."""
-        deadline = self.pd.deadline(_LOCKS_SECONDS)
+        deadline = self.pd.region_deadline(_LOCKS_SECONDS)
         while not self.layout.is_raw and (lock := self.find_live_lock(ts)) is not None:
             deadline.wait(RetryCause.BUSY, str(lock))
 

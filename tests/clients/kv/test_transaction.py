@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+import threading
 from pathlib import Path
 
 import pytest
 
 from bkctl.clients.kv import transaction
+from bkctl.clients.kv.locks import LockResolver
+from bkctl.clients.kv.one_phase import write_marker
 from bkctl.clients.kv.transaction import Change, Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
@@ -54,6 +57,47 @@ def test_all_keys_are_written_with_one_commit_timestamp(
         assert cluster.locks() == {}
         assert cluster.contents() == {key: value for key, value in changes if value is not None}
         assert cluster.contents(commit_ts - 1) == before
+
+
+def test_the_primary_lock_is_renewed_during_a_stall(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transaction, "_HEARTBEAT_SECONDS", 0.05)
+    renew, renewed = Transaction._renew, threading.Event()
+
+    def watch(own: Transaction) -> None:
+        renew(own)
+        if any(each.ttl > 100_000 for each in cluster.locks().values()):
+            renewed.set()
+
+    monkeypatch.setattr(Transaction, "_renew", watch)
+    with Cluster(tmp_path, stores=1, bounds=[b"b"]) as cluster, PdClient(cluster.pd_address) as pd:
+        stores = StoreClient(pd)
+        written = Transaction(stores, pd.tso(), [(b"a", b"1"), (b"b", b"2")], jobs=1)
+        with written.kept_alive():
+            written.prewrite()
+            cluster.advance(100)
+            written._started_at -= 100
+            assert renewed.wait(30)
+            assert LockResolver(stores).resolve(b"a", b"c", pd.tso()) is not None
+            written.commit()
+        assert (cluster.contents(), cluster.locks()) == ({b"a": b"1", b"b": b"2"}, {})
+
+
+def test_a_marker_is_written_and_deleted(tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        write_marker(StoreClient(pd), b"m", b"1")
+        assert cluster.contents() == {b"m": b"1"}
+        write_marker(StoreClient(pd), b"m", None)
+        assert (cluster.contents(), cluster.locks()) == ({}, {})
+
+
+def test_a_client_that_outlasts_stalls_has_no_shorter_limit(tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1) as cluster:
+        with PdClient(cluster.pd_address, stall_seconds=120) as pd:
+            assert min(pd.deadline().left, pd.region_deadline(15).left) > 100
+        with PdClient(cluster.pd_address) as pd:
+            assert pd.region_deadline(15).left <= 15
 
 
 def test_a_write_conflict_is_reported_and_leaves_no_locks(tmp_path: Path) -> None:

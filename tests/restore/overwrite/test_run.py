@@ -220,7 +220,7 @@ def test_large_changes_take_transactions_where_ingestion_is_unsafe(cluster, monk
     elif "TiKV" in hazard:
         cluster.state.version = "8.5.3"
     else:
-        cluster.placement.service_safe_points["log-backup-coordinator"] = 1, 1 << 40
+        cluster.placement.service_safe_points["ticdc-default-1"] = 1, 1 << 40
     for done in put_back(cluster, "--dry-run"), put_back(cluster):
         assert (done.code, hazard in done.stderr) == (0, True), done.stderr
     assert (cluster.contents(), cluster.locks()) == (_BEFORE, {})

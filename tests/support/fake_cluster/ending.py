@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import grpc
 
-from bkctl.codec.proto import errorpb_pb2
+from bkctl.codec.proto import errorpb_pb2, kvrpcpb_pb2
 from bkctl.codec.proto.kvrpcpb_pb2 import (
     BatchRollbackRequest,
     BatchRollbackResponse,
@@ -22,11 +23,16 @@ from bkctl.codec.proto.kvrpcpb_pb2 import (
     PessimisticRollbackResponse,
     ResolveLockRequest,
     ResolveLockResponse,
+    TxnHeartBeatRequest,
+    TxnHeartBeatResponse,
     TxnInfo,
+    TxnNotFound,
 )
 from tests.support.fake_cluster.calls import Calls
+from tests.support.fake_cluster.data import Change
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.reading import locks_in
+from tests.support.fake_cluster.records import encode_key
 from tests.support.fake_cluster.regions import Region
 from tests.support.fake_cluster.state import State, Store
 from tests.support.fake_cluster.transactions import Denied, Ending, check_secondaries, check_status
@@ -63,6 +69,24 @@ class EndingCalls:
         return self._answer(
             "KvCheckTxnStatus", request.context, context, work, CheckTxnStatusResponse
         )
+
+    def heartbeat(
+        self, request: TxnHeartBeatRequest, context: grpc.ServicerContext
+    ) -> TxnHeartBeatResponse:
+        """Handle KvTxnHeartBeat: raise the TTL of the transaction's primary lock."""
+
+        def work(region: Region) -> TxnHeartBeatResponse:
+            primary, start_ts = request.primary_lock, request.start_version
+            self._check_keys(region, [primary])
+            lock = Ending(self._store.data, start_ts).lock_on(primary)
+            if lock is None or lock.start_ts != start_ts:
+                missing = TxnNotFound(start_ts=start_ts, primary_key=primary)
+                return TxnHeartBeatResponse(error=kvrpcpb_pb2.KeyError(txn_not_found=missing))
+            lock = replace(lock, ttl=max(lock.ttl, request.advise_lock_ttl))
+            self._state.write(region, [Change("lock", b"z" + encode_key(primary), lock.to_bytes())])
+            return TxnHeartBeatResponse(lock_ttl=lock.ttl)
+
+        return self._answer("KvTxnHeartBeat", request.context, context, work, TxnHeartBeatResponse)
 
     def check_secondaries(
         self, request: CheckSecondaryLocksRequest, context: grpc.ServicerContext

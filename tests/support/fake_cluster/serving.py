@@ -42,6 +42,11 @@ class TikvService(TikvServicer):
     ) -> kvrpcpb_pb2.CheckTxnStatusResponse:
         return self._endings.check_status(request, context)
 
+    def KvTxnHeartBeat(
+        self, request: kvrpcpb_pb2.TxnHeartBeatRequest, context: grpc.ServicerContext
+    ) -> kvrpcpb_pb2.TxnHeartBeatResponse:
+        return self._endings.heartbeat(request, context)
+
     def KvCheckSecondaryLocks(
         self, request: kvrpcpb_pb2.CheckSecondaryLocksRequest, context: grpc.ServicerContext
     ) -> kvrpcpb_pb2.CheckSecondaryLocksResponse:
