@@ -126,3 +126,39 @@ def test_an_unfiltered_restore_into_a_new_cluster(release, tmp_path):
             assert_refused(site)
             back_up(site)
             assert_exported(site, home / "incremental", *site.source[:2])
+
+
+def test_the_files_of_a_plain_restore_are_read_from_the_log(release, tmp_path):
+    filled = {"early.old": "", "late.parts": "PARTITION BY HASH (id) PARTITIONS 3"}
+    tables = filled | {"early.young": ""}
+    with Cluster(tmp_path, release, Settings()) as cluster:
+        cluster.start()
+        with cluster.sql() as sql:
+            site = Site(cluster, sql, tmp_path)
+            for name, partitions in tables.items():
+                sql.run(f"CREATE DATABASE IF NOT EXISTS {name.split('.')[0]}")
+                columns = "id INT PRIMARY KEY, v INT, note TEXT, KEY (v)"
+                sql.run(f"CREATE TABLE {name} ({columns}) {partitions}")
+            for name in filled:  # One table and one partition stay empty.
+                sql.insert(name, [(n, n, "x" * 9 * n) for n in range(90) if n % 3])
+            start_log(site)
+            filters = "-f", "early.*", "-f", "late.*"
+            br(cluster, "backup", "full", *filters, "-s", tmp_path / "br")
+            sql.run(f"DROP TABLE {', '.join(tables)}")
+            back_up(site)
+            br(cluster, "restore", "full", *filters, "-s", tmp_path / "br")
+            site.commit(*(f"INSERT INTO {name} VALUES (3, 3, 'new')" for name in tables))
+            site.commit(*(f"DELETE FROM {name} WHERE id IN (2, 80)" for name in filled))
+            before = {name: site.rows(name) for name in filled}
+            update = site.commit(*(f"UPDATE {name} SET note = '' WHERE id > 20" for name in filled))
+            site.flush()
+            assert_exported(site, tmp_path / "rows", *site.source)
+
+            copy = "--filter", "late.parts", "--rename", "late.parts=late.copy", "--verify"
+            bkctl("restore", *site.source, *site.target, *copy)
+            assert site.rows("late.copy") == site.rows("late.parts")
+            site.undo(update, code=0)
+            assert {name: site.rows(name) for name in filled} == before
+            back_up(site)
+            site.flush()
+            assert "warning" not in run_bkctl("verify", *site.source, "--level", "deep").stderr

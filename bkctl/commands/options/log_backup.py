@@ -102,7 +102,7 @@ class LogOptions(OptionGroup, frozen=True):
 
         keys = self.keys()
         with open_storage(self.spec()) as storage:
-            opened = open_log(storage, keys)
+            opened = open_log(storage, keys, self.spec())
             for message in opened.warnings():
                 log.warning("note", message)
             yield opened

@@ -5,8 +5,8 @@
       log: before images     log: the versions
 
 A log has no old values. A key's before image is its last version in the log up to `start_ts`, or
-else its value in the base chain. Ingested rows are in neither, so a before image that may have been
-ingested is marked as doubtful.
+else its value in the files that a restore has copied into the log, or else in the base chain. Other
+ingested rows are in none of them, so a before image that may have been ingested is doubtful.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from bkctl.pitr.log.base import (
     recovery_point,
     replay_start,
 )
+from bkctl.pitr.log.ingested import IngestedCursor, overlay
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, overlaid, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
@@ -331,8 +332,16 @@ class _LogHistory:
         return self._schemas.databases, self._schemas.all_tables(needed)
 
     def pairs_at(self, ts: int, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        newest = LogWindow(self._log, self._replay_start, ts, self._work_dir).newest(start, end)
-        return overlaid(self._chain.pairs, {each.key: each.value for each in newest})(start, end)
+        log = LogWindow(self._log, self._replay_start, ts, self._work_dir)
+
+        def older(start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+            ingested = log.ingested_batches(KeyRange(start, end))
+            for batch in overlay(self._chain.batches(start, end), ingested):
+                yield from ((e.key, e.value) for e in batch.versions() if e.value is not None)
+
+        return overlaid(older, {each.key: each.value for each in log.newest(start, end)})(
+            start, end
+        )
 
     def changed(self, start: bytes, end: bytes) -> Iterator[KeyHistory]:
         start_ts, keys, salvage = (
@@ -347,10 +356,14 @@ class _LogHistory:
         self._check_base_has_writes(keys)
         uncovered = keys - self._chain.coverage.complete_keys
         cursor = self._values.cursor(end)
+        window = LogWindow(self._log, self._replay_start, self.end_ts)
+        ingested = IngestedCursor(window.ingested_batches, end)
 
         def base_value(key: bytes) -> tuple[bytes | None, str]:
             """Return the value, or why it is unknown."""
             nonlocal cursor
+            if (value := ingested.get(key)) is not None:
+                return value, ""
             if uncovered.ranges and key in uncovered:
                 return None, _NOT_IN_BASE if self._lacks_base(key, uncovered) else ""
             try:

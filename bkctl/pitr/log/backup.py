@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
@@ -20,6 +21,7 @@ from bkctl.mvcc.format.keys import MAX_TS, TS_SIZE, decode_ts, encode_ts
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords
 from bkctl.pitr.log.damage import Bounds, DamageCheck, LogSalvage
 from bkctl.pitr.log.file_times import ALL_TIMES, TimestampRange, end_of
+from bkctl.pitr.log.ingested import IngestedRows
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.pitr.log.metadata import LogPart, list_metadata
 from bkctl.pitr.log.migrations import read_migrations
@@ -46,7 +48,9 @@ from bkctl.repository.catalog.log_backup import (
     read_truncation,
 )
 from bkctl.repository.catalog.log_entries import unknown_entry_warnings
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.storage.base import Storage
+from bkctl.storage.spec import StorageSpec
 
 # Longer than any key that TiKV accepts.
 AFTER_ALL_KEYS = b"\xff" * (1 << 14)
@@ -57,12 +61,20 @@ class LogBackup:
     """A br log backup. It has all commits in (`range.start_ts`, `range.end_ts`].
 
     `cluster_id` is 0 if the log does not record it. The storage must stay open during reads.
+    With its `spec`, workers can open it too.
     """
 
-    def __init__(self, storage: Storage, backup_dir: BackupDir, keys: LogKeys) -> None:
+    def __init__(
+        self,
+        storage: Storage,
+        backup_dir: BackupDir,
+        keys: LogKeys,
+        spec: StorageSpec | None = None,
+    ) -> None:
         """Read the log's time range; see `open_log` for the errors."""
         self._storage, self._backup_dir, self.keys = storage, backup_dir, keys
-        self.where = backup_dir.where
+        self.where, self.spec = backup_dir.where, spec
+        self._ingested: dict[tuple[str, ...], IngestedRows] = {}
         meta = read_log_meta(backup_dir)
         self._migrations = migrations = read_migrations(storage, backup_dir)
         self.cluster_id, self.task_start_ts = meta.cluster_id, meta.start_version
@@ -107,12 +119,29 @@ class LogBackup:
         """The runs of `br restore` during the task. `versions` lacks the rows that they loaded."""
         return read_restores(self._storage, self._backup_dir, self._migrations.restores)
 
+    def ingested(self, after_ts: int, through_ts: int) -> IngestedRows:
+        """Return the files of the restores that finished in (`after_ts`, `through_ts`]."""
+        own = self._finished(after_ts, through_ts)
+        if (names := tuple(each.name for each in own)) not in self._ingested:
+            self._ingested[names] = IngestedRows.of(file for each in own for file in each.files)
+        return self._ingested[names]
+
+    def _finished(self, after_ts: int, through_ts: int) -> list[Restore]:
+        return [e for e in self.restores if e.files and after_ts < e.times.last <= through_ts]
+
+    def ingested_batches(self, files: IngestedRows, keys: KeyRange) -> Iterator[PairBatch]:
+        """Yield the pairs that `files` have in `keys`; raise DamagedLogError unless salvaging."""
+        return files.batches(self._backup_dir, keys, self.salvage.add if self.salvage else None)
+
     def metadata_digest(self, after_ts: int, through_ts: int) -> str:
-        """Identify the `.meta` files that can have commits in (`after_ts`, `through_ts`].
+        """Identify the `.meta` files and restores with commits in (`after_ts`, `through_ts`].
 
         The result does not change when the log grows, or is truncated before that time.
         """
-        return self.index.digest(after_ts + 1, through_ts)
+        digest = self.index.digest(after_ts + 1, through_ts)
+        for each in self._finished(after_ts, through_ts):
+            digest = hashlib.sha256(f"{digest} {each.name} {len(each.files)}".encode()).hexdigest()
+        return digest
 
     def store_checkpoints(self) -> dict[str, int]:
         """Read the checkpoint that each store has saved; see `read_store_checkpoints`."""
@@ -455,14 +484,16 @@ class LogBackup:
         return self.index.only_changed(records) if is_older else records
 
 
-def open_log(storage: Storage, keys: LogKeys = NO_LOG_KEYS) -> LogBackup:
-    """Open the br log backup at the root of `storage`.
+def open_log(
+    storage: Storage, keys: LogKeys = NO_LOG_KEYS, spec: StorageSpec | None = None
+) -> LogBackup:
+    """Open the br log backup at the root of `storage`, which was opened from `spec`.
 
     Raise UsageError if there is none or bkctl cannot read its format, DamagedBackupError if it is
     corrupt, or StorageError.
     """
     try:
-        return LogBackup(storage, find_log(storage), keys)
+        return LogBackup(storage, find_log(storage), keys, spec)
     except CorruptionError as e:
         raise DamagedBackupError(str(e)) from None
 

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import describe_ts
 from bkctl.errors import Advice, CorruptionError, DamagedBackupError, NoSuchTableError, UsageError
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import missing_writes, readable_schemas
 from bkctl.pitr.log.keys import NO_LOG_KEYS
@@ -33,6 +33,7 @@ from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap, describe_table
+from bkctl.pitr.replay.ingested_files import CHANGES, write_merged
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
@@ -59,7 +60,7 @@ from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.named_keys import NamedKeys
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_prefix
+from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TABLE, table_of, table_prefix
 from bkctl.user_data import private
 from bkctl.verdict.decision import Use
 from bkctl.verdict.kinds import Kind
@@ -328,7 +329,7 @@ class _Replayer:
                 preview = self._finish(other / name, [], keys & schemas, selected, needed, certain)
                 request.preview(preview)
         self._verdict.admit(self._finder.signs(selected & keys, in_rows=False))
-        replayed = self._replay(parent / name, keys)
+        replayed = self._replay(parent / name, keys - self._restored)
         gaps = [gap for gap in self._gaps(selected) if gap.keys & selected]
         # After damage in the later log, the finder no longer has the evidence from there.
         found = _keys_of(gaps)
@@ -404,7 +405,11 @@ class _Replayer:
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & (self._new | baseless)) | empty
         changed = (wanted & self._in_base) - empty
-        files = self._complete(folder, replayed, ((changed | in_full) - empty) & keys)
+        written = ((changed | in_full) - empty) & keys
+        files = self._complete(folder, replayed, written - self._restored)
+        if restored := written & self._restored:
+            files += self._with_ingested(folder, restored)
+            files.sort(key=lambda file: file.start_key)
         uncertain = changed - base.coverage.through.keys
         parts = (
             (in_full, 0, self._log.end_ts),
@@ -469,6 +474,19 @@ class _Replayer:
         for each in (keys - KeySet.of(one for own, _ in kept for one in own.ranges)).ranges:
             rest.write(self._log.newest(each.start_key, each.end_key))
         return sorted([*done, *rest.files], key=lambda file: file.start_key)
+
+    @cached_property
+    def _restored(self) -> KeySet:
+        """The keys of the tables and partitions for which restores have left files in the log."""
+        return keys_of_ids({table_of(e.keys.start_key) or 0 for e in self._log.ingested.files})
+
+    def _with_ingested(self, folder: Path, keys: KeySet) -> list[BackupFile]:
+        """Return the files of the restored `keys`: the ingested pairs, and the changes to them."""
+        with temp_file_errors(folder.parent):
+            (own := folder.parent / CHANGES).mkdir()
+        changes = self._complete(own, self._passes.run(self._log, keys, NO_KEYS, own), keys)
+        with temp_file_errors(folder.parent):
+            return write_merged(self._passes, self._log, keys, changes, folder)
 
     def _scope(self) -> KeySet:
         if not self._is_of_br:

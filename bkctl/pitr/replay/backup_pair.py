@@ -84,6 +84,13 @@ class BackupPair:
             in_base = self._base.coverage.complete_keys
             keys |= META_KEYS if self._replayed.br_tables else META_KEYS & in_base
         keys &= self._later.coverage.complete_keys
+        # It has an unknown part of the rows of a restore that was running.
+        running = (
+            e for e in self.log.log.restores if e.files and e.times.first <= self._later.end_ts
+        )
+        keys -= keys_of_ids(
+            id for e in running if e.times.last > self.log.end_ts for id in e.table_ids
+        )
         return keys - KeySet.of(each.keys for each in self._later.uncertain(keys))
 
     def certainty(self, keys: KeySet) -> Certainty:
@@ -146,6 +153,8 @@ class BackupPair:
         sizes = _sizes((file for each in newer for file in each.meta.files), keys)
         if last is None:
             sizes |= _sizes(self._base.files, keys)
+        for file in self.log.ingested.files:
+            sizes[table_of(file.keys.start_key) or 0] += file.size
         large = []
         for each in sorted(ids_in(keys), key=lambda each: (sizes[each], each)):
             own = sizes[each]
@@ -186,7 +195,7 @@ class BackupPair:
 
         def is_compared(own: KeySet, log: LogWindow, limits: Certainty) -> bool:
             try:
-                sides = sides_of(self._base, log.newest, self._later, own)
+                sides = sides_of(self._base, log, self._later, own)
                 counts.add(sides.compare(own, limits, advance))
             except CorruptionError as e:
                 fail(e)

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.keys import KeyRange, KeySet
+from bkctl.pitr.log.ingested import Batches, overlay
 from bkctl.pitr.log.versions import LogVersion
 from bkctl.pitr.replay.differences import (
     Certainty,
@@ -17,6 +18,7 @@ from bkctl.pitr.replay.differences import (
     ReplayFault,
     count_differences,
 )
+from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
@@ -33,11 +35,13 @@ _TYPE_FIELDS = ("Tp", "Flen", "Decimal", "Charset", "Collate", "Elems")
 class Sides(Struct, frozen=True):
     """Reads the two sides of a comparison, each in key order.
 
+    - `ingested`: what restores have added to the base, and copied into the log.
     - `logged`: the newest logged version of each compared key.
     - `changes`: what the later chain adds to the base chain, if it continues that one.
     """
 
     base: Callable[[KeyRange], Iterator[PairBatch]]
+    ingested: Batches
     logged: Callable[[], Iterator[LogVersion]]
     later: Callable[[KeyRange], Iterator[PairBatch]]
     changes: Callable[[KeyRange], Iterator[tuple[bytes, bytes | None]]] | None = None
@@ -49,9 +53,12 @@ class Sides(Struct, frozen=True):
         if self._has_same_changes(keys, advance):
             return ReplayCounts()
         logged = (BackedUpVersion(e.key, e.value, e.commit_ts) for e in self.logged())
-        base = (batch for each in keys.ranges for batch in self.base(each))
+        base = (batch for each in keys.ranges for batch in self._unlogged(each))
         later = (batch for each in keys.ranges for batch in self.later(each))
         return count_differences(base, in_batches(logged), later, certainty, advance)
+
+    def _unlogged(self, keys: KeyRange) -> Iterator[PairBatch]:
+        return overlay(self.base(keys), self.ingested(keys))
 
     def _has_same_changes(self, keys: KeySet, advance: Callable[[int, int], None]) -> bool:
         """Return whether the later chain is the base chain plus exactly the logged changes.
@@ -77,15 +84,16 @@ def continued_at(base: ChainReader, later: ChainReader, keys: KeySet) -> int | N
 
 def sides_of(
     base: ChainReader,
-    newest: Callable[[bytes, bytes], Iterator[LogVersion]],
+    log: LogWindow,
     later: ChainReader,
     keys: KeySet,
 ) -> Sides:
-    """Return the sides for `keys` of two chains, and of a log whose versions `newest` yields."""
+    """Return the sides for `keys` of two chains, and of the log between them."""
     last = continued_at(base, later, keys)
     return Sides(
         lambda each: base.batches(each.start_key, each.end_key),
-        lambda: logged_in(newest, keys),
+        log.ingested_batches,
+        lambda: logged_in(log.newest, keys),
         lambda each: later.batches(each.start_key, each.end_key),
         None if last is None else lambda each: later.versions_after(last, each),
     )

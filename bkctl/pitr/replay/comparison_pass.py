@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet, overlapping
+from bkctl.pitr.log.backup import find_log
+from bkctl.pitr.log.ingested import IngestedRows
 from bkctl.pitr.replay.comparison import Sides, continued_at, split_by_files
 from bkctl.pitr.replay.differences import Certainty, ReplayCounts
 from bkctl.pitr.replay.range_passes import RangePasses
@@ -19,18 +21,24 @@ from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.read.backup_reader import merge_chain
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import NotFoundError, Storage
-from bkctl.storage.url import open_storage
+from bkctl.storage.url import StorageSpec, open_storage
 
 
 class _ComparisonJob(Struct, frozen=True):
-    """The log and the base of some keys, and the later chain, which continues the base `after`."""
+    """The log and the base of some keys, and the later chain, which continues the base `after`.
+
+    The `ingested` files are read from the storage `log`.
+    """
 
     replay: RangeJob
     later: ChainExcerpt
     after: int | None
     certainty: Certainty
+    ingested: IngestedRows
+    log: StorageSpec | None
 
     @property
     def keys(self) -> KeySet:
@@ -39,6 +47,8 @@ class _ComparisonJob(Struct, frozen=True):
     def run(self, check: Callable[[], None]) -> ReplayCounts | None:
         """Compare the keys. Return None for damage, which a serial read then judges."""
         job = self.replay
+        if self.ingested and self.log is None:
+            return None
         try:
             with (
                 open_storage(job.settings.repository) as storage,
@@ -46,6 +56,7 @@ class _ComparisonJob(Struct, frozen=True):
             ):
                 sides = Sides(
                     lambda keys: _within(job.base, keys).batches(storage),
+                    self._ingested,
                     partial(job.newest, spool, check),
                     lambda keys: _within(self.later, keys).batches(storage),
                     None if self.after is None else partial(self._changes, storage, self.after),
@@ -53,6 +64,11 @@ class _ComparisonJob(Struct, frozen=True):
                 return sides.compare(job.keys, self.certainty, lambda *read: check())
         except (CorruptionError, NotFoundError, UsageError):
             return None
+
+    def _ingested(self, keys: KeyRange) -> Iterator[PairBatch]:
+        if self.log is not None and self.ingested.within(keys):
+            with open_storage(self.log) as storage:
+                yield from self.ingested.batches(find_log(storage), keys)
 
     def _changes(
         self, storage: Storage, after: int, keys: KeyRange
@@ -88,6 +104,8 @@ def compare_in_workers(
                         theirs.of(own.span),
                         continued_at(base, later, own),
                         replace(certainty, unsure=certainty.unsure.within(own.span)),
+                        log.ingested.within(own.span),
+                        log.log.spec,
                     )
 
     done, counts, finished = list[KeyRange](), ReplayCounts(), set[int]()

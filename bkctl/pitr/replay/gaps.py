@@ -1,10 +1,11 @@
 """Find the keys for which a base backup and a log together do not have all data.
 
-A log has only transactional writes. It lacks the SST files that ADD INDEX, imports and restores
-ingest, and the keys that its task's filter excludes. It has all data of a table only if the table
-was created after the base backup. The evidence for missing rows comes from these modules:
+A log lacks the SST files that ADD INDEX, imports and restores ingest, unless a restore has copied
+them there, and the keys that its task's filter excludes. It has all data of a table only if the
+table was created after the base backup. The evidence for missing rows comes from these modules:
 
     loads             records of a load: DDL jobs, import jobs, and the record of `restore --as-new`
+    restored_tables   the restores whose files are in the log, which are no such loads
     point_restores    the definitions that `br restore point` writes
     task_scope        the task's filter
     row_audit         index entries, ID counters, statistics, and deletes of unknown rows
@@ -18,6 +19,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
+from itertools import islice
 from pathlib import Path
 
 from msgspec import Struct
@@ -39,6 +41,7 @@ from bkctl.pitr.replay.mismatches import Mismatch
 from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
 from bkctl.pitr.replay.point_restores import loader_in
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
+from bkctl.pitr.replay.restored_tables import RestoredTables
 from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
 from bkctl.pitr.replay.task_scope import TaskScope
@@ -490,7 +493,7 @@ class GapFinder:
         rows, entries, of_new = list[TablePart](), list[TablePart](), list[TablePart]()
         for table in self._tables:
             ids = [each.id for each in table.partitions] or [table.id]
-            if table.database.is_system or not (keys_of_ids(ids) & keys):
+            if table.database.is_system or not (keys_of_ids(ids) & keys) or self._has_files(ids):
                 continue
             indexes = _shape(table).complete_indexes[:MOST_INDEXES]
             own = [TablePart(id, index) for id in ids for index in indexes]
@@ -508,6 +511,11 @@ class GapFinder:
         passes.run(self._log, others, others)
         self._looking_ahead(lambda: passes.run(self._ahead, _keys_of(of_new), _keys_of(of_new)))
         return done
+
+    def _has_files(self, ids: Iterable[int]) -> bool:
+        """Return whether the log has a restore's files for any of these tables or partitions."""
+        ingested = self._log.ingested
+        return bool(ingested) and any(map(ingested.within, keys_of_ids(ids).ranges))
 
     def _began_empty(self, ids: Sequence[int], keys: KeySet) -> bool:
         """Return whether `keys` has all rows of `ids`, and only the log has any such rows."""
@@ -726,19 +734,22 @@ class GapFinder:
         loads += self._witnessed(rows & known, wanted)
         # Later signs of ingested rows say nothing once a later load explains them.
         last = min([self._ahead.end_ts, *(each.ts - 1 for each in loads if each.ts > log.end_ts)])
+        verdict = AuditResult()
         try:
-            base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
-            verdict = self._auditor.audit(
-                log if base_rows is None else replace(self._ahead, end_ts=last),
-                replace(
-                    self._subject(physical_id, last),
-                    copied_until=max(self._loads.logged.get(each, 0) for each in ids),
-                ),
-                base_rows,
-                rows & known & wanted if base_rows is None else rows,
-                log.end_ts,
-                recent,
-            )
+            # An audit would only find the rows of the restore.
+            if not self._has_files(ids) or any(each.ts <= log.end_ts for each in loads):
+                base_rows = None if rows - known else self._auditor.count_base_rows(log, ids)
+                verdict = self._auditor.audit(
+                    log if base_rows is None else replace(self._ahead, end_ts=last),
+                    replace(
+                        self._subject(physical_id, last),
+                        copied_until=max(self._loads.logged.get(each, 0) for each in ids),
+                    ),
+                    base_rows,
+                    rows & known & wanted if base_rows is None else rows,
+                    log.end_ts,
+                    recent,
+                )
         except DamagedBackupError as e:
             if log.log.salvage is None or isinstance(e, DamagedLogError):
                 raise
@@ -844,7 +855,10 @@ class GapFinder:
         """Yield the commits that a later backup or the cluster has, and the log has not."""
         at, cluster = self._log.end_ts, self._cluster
         for keys in (rows & wanted).ranges:
-            if cluster and (times := cluster.unlogged(self._ahead, keys, self._base.chain.end_ts)):
+            # A restore's rows can have any commit time before its end.
+            restore = self._loads.restored.by_id.get(table_of(keys.start_key) or 0)
+            after_ts = max(self._base.chain.end_ts, restore.times.last if restore else 0)
+            if cluster and (times := cluster.unlogged(self._ahead, keys, after_ts)):
                 evidence = f"{cluster.name} has rows that were committed at {format_ts(times[0])}"
                 # Under a filter, such a commit may have replaced others that the log lacks too.
                 later = times[0] if self._scope.is_complete else at
@@ -903,9 +917,13 @@ class GapFinder:
     @property
     def _loads(self) -> RecordedLoads:
         if self._known_loads is None:
-            at = self._log.end_ts
-            self._known_loads = RecordedLoads(self._ahead, at, self._events, self._jobs)
+            found = self._ahead, self._log.end_ts, self._events, self._jobs
+            self._known_loads = RecordedLoads(*found, RestoredTables(*found, self._had_rows))
         return self._known_loads
+
+    def _had_rows(self, physical_id: int, ts: int) -> bool:
+        """Return whether the base backup is older than `ts`, and has rows of a table."""
+        return self._base.chain.end_ts < ts and any(islice(self._auditor.base_keys(physical_id), 1))
 
 
 def _ingested(table: TableInfo, ids: Iterable[int], loader: str, evidence: str) -> LogGap:

@@ -53,6 +53,11 @@ def missing_tables(restore: Restore, keys: KeySet) -> Notice:
     return Notice(Kind.LOG_INCOMPLETE, {"reason": reason}, keys)
 
 
+def checkpoint_times(jobs: Iterable[FinishedJob]) -> list[int]:
+    """Return when runs created or dropped the databases for the checkpoints of their replay."""
+    return [each.job.start_ts for each in jobs if _CHECKPOINTS in each.job.query]
+
+
 def marked_loads(
     events: TableEvents, jobs: Sequence[FinishedJob]
 ) -> Iterator[tuple[Iterable[int], str, int]]:
@@ -60,7 +65,7 @@ def marked_loads(
 
     `jobs` must be in the order in which they finished.
     """
-    began = max((each.job.start_ts for each in jobs if _CHECKPOINTS in each.job.query), default=0)
+    began = max(checkpoint_times(jobs), default=0)
     ends = [each.commit_ts for each in jobs]
     # For each position in `ends`, the earliest start of the jobs from there on.
     starts = [*accumulate((e.job.start_ts for e in reversed(jobs)), min, initial=MAX_TS)][::-1]

@@ -65,6 +65,13 @@ def registered_restores(
                     yield events.all_ids(table.id), run.loader, first, run.last
 
 
+def point_restore_times(events: TableEvents) -> list[tuple[int, int]]:
+    """Return the first and the last time at which each `br restore point` may have been running."""
+    return [
+        (e.first, e.last + _MINUTE) for e in _runs(events).values() if e.loader == POINT_RESTORE
+    ]
+
+
 def _runs(events: TableEvents) -> dict[bytes, _Run]:
     found: dict[bytes, _Run] = {}
     for ts, row in events.system_rows("tidb_restore_registry"):

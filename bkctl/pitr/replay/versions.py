@@ -7,8 +7,11 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from bkctl.keys import KeyRange
 from bkctl.pitr.log.backup import LogBackup
+from bkctl.pitr.log.ingested import IngestedRows
 from bkctl.pitr.log.versions import LogVersion
+from bkctl.repository.read.pair_batches import PairBatch
 
 
 class LogWindow(Struct, frozen=True):
@@ -18,6 +21,15 @@ class LogWindow(Struct, frozen=True):
     start_ts: int
     end_ts: int
     work_dir: Path | None = None
+
+    @property
+    def ingested(self) -> IngestedRows:
+        """The files of the restores that finished in this time, which `versions` lacks."""
+        return self.log.ingested(self.start_ts, self.end_ts)
+
+    def ingested_batches(self, keys: KeyRange) -> Iterator[PairBatch]:
+        """Yield the pairs that those files have in `keys`."""
+        return self.log.ingested_batches(self.ingested, keys)
 
     def versions(self, start: bytes, end: bytes) -> Iterator[LogVersion]:
         """Yield the versions of the keys `[start, end)` in key order, and then oldest first."""

@@ -88,7 +88,7 @@ class ReplayReader:
         """Replay the log for `keys`, and return the differences from the later backup chain."""
         later = self._later
         assert isinstance(later, ChainReader)
-        return sides_of(self._base, self._log.newest, later, keys).compare(keys, certainty, advance)
+        return sides_of(self._base, self._log, later, keys).compare(keys, certainty, advance)
 
     def compare_with_store(
         self, database: Database, keys: KeySet, certainty: Certainty, advance: Advance
@@ -108,6 +108,7 @@ class ReplayReader:
 
         sides = Sides(
             lambda each: self._base.batches(each.start_key, each.end_key),
+            self._log.ingested_batches,
             lambda: logged_in(self._log.newest, keys),
             stored,
         )

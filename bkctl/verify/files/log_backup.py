@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from itertools import groupby, pairwise
 from pathlib import Path
@@ -18,11 +18,12 @@ from bkctl.pitr.log.backup import AFTER_ALL_KEYS, LogBackup, read_log_meta
 from bkctl.pitr.log.compactions import Compactions, LostLogRecords, list_subcompactions
 from bkctl.pitr.log.damage import Bounds, LogSalvage, Missing
 from bkctl.pitr.log.file_times import TimestampRange, times_of
+from bkctl.pitr.log.ingested import CopiedFile
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
 from bkctl.pitr.log.metadata import LogPart, list_metadata, read_parts
 from bkctl.pitr.log.migrations import Migrations, read_migrations
 from bkctl.pitr.log.part_reader import DamagedLogError, PartReader, Records
-from bkctl.pitr.log.restores import read_restores
+from bkctl.pitr.log.restores import Restore, read_restores
 from bkctl.pitr.log.seen_flushes import Flush, SeenFlushes, losses
 from bkctl.pitr.log.unlisted import DataFile, data_file
 from bkctl.pitr.replay.loss_signs import (
@@ -36,6 +37,7 @@ from bkctl.pitr.replay.loss_signs import (
 from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import META_NAME
@@ -259,14 +261,56 @@ class LogChecker:
                 what = LostLogRecords(each.name, each.problem, each.times).describe(log)
                 self._add(each.name, what, each.times.first)
                 continue
-            self._has_restores = True
+            has_files = not each.is_point and each.times.last <= log.end_ts
+            if has_files:
+                self._check_ingested(each)
+            self._has_restores |= not has_files
             ids, last = sorted(each.table_ids), each.times.last
             end = "did not finish" if last == MAX_TS else f"finished at {format_ts(last)}"
+            state = (
+                "have their files in the log" if has_files else "need a base backup from after it"
+            )
             self._found.notices.append(
                 f"a {each.command} began at {format_ts(each.times.first)} and {end}; the tables "
                 f"and partitions that it loaded ({len(ids):,}, IDs {min(ids, default=0)} to "
-                f"{max(ids, default=0)}) need a base backup from after it"
+                f"{max(ids, default=0)}) {state}"
             )
+
+    def _check_ingested(self, restore: Restore) -> None:
+        """Check the SST files that a finished restore has copied into the log."""
+        found, checked = self._found, set[str]()
+        for file in restore.files:
+            before = len(found.findings)
+            for copy in (each for each in (file.writes, *file.values) if each.name not in checked):
+                checked.add(copy.name)
+                found.files += 1
+                if problem := self._problem_of(copy):
+                    self._add(copy.name, problem, restore.times.last)
+            if self._deep and len(found.findings) == before and self._reads(file.writes.name):
+                try:
+                    deque(file.batches(self._backup_dir, file.keys), maxlen=0)
+                except DamagedLogError as e:
+                    self._add(e.path, e.what, restore.times.last)
+
+    def _problem_of(self, file: CopiedFile) -> str:
+        stored = self._storage.stat(self._backup_dir.object_name(file.name))
+        if stored is None:
+            return "is missing"
+        if file.size and stored.size != file.size:
+            return f"has {stored.size} bytes, not {file.size}"
+        if not self._reads(file.name):
+            return ""
+        self._found.files_read += 1
+        self._found.checked_bytes += stored.size
+        try:
+            with file.opened(self._backup_dir), self._backup_dir.open_file(file.name) as reader:
+                if HashingReader(reader).digest() != file.sha256:
+                    raise CorruptionError("its SHA-256 does not match the metadata")
+        except DamagedLogError as e:
+            return e.what
+        except UnreadableFileError as e:
+            return e.FINDING
+        return ""
 
     def _note_absent(self, parts: list[LogPart]) -> None:
         self._absent[parts[0].path] = [

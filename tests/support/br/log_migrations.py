@@ -26,6 +26,7 @@ from bkctl.codec.proto.log_backup_pb2 import (
     RestoreBlocklist,
 )
 from bkctl.sst.write.writer import Compression, SstWriter
+from tests.support.br.archives import BrArchive
 
 Source = tuple[str, DataFileInfo]
 
@@ -156,12 +157,27 @@ def migrate(folder: Path, edits: int | None = None) -> None:
     write(folder, "v1/migrations/BASE", base.SerializeToString())
 
 
-def restore(folder: Path, start_ts: int, end_ts: int, ids: list[int], uuid: int = 1) -> Path:
-    """Record a `br restore` of the tables `ids`, which fails if `end_ts` is 0."""
+def restore(
+    folder: Path,
+    start_ts: int,
+    end_ts: int,
+    ids: list[int],
+    uuid: int = 1,
+    backup: BrArchive | None = None,
+    shift: int = 0,
+) -> Path:
+    """Record a `br restore` of the tables `ids`, which fails if `end_ts` is 0.
+
+    It copies the files of `backup`, in which the IDs are lower by `shift`.
+    """
     name = f"v1/ext_backups/backup-{start_ts:016X}/extbackupmeta"
     run = IngestedSSTs(as_if_ts=end_ts, finished=end_ts > 0, backup_uuid=bytes([uuid]) * 16)
     for each in ids:
-        run.rewritten_tables.add(upstream=each)
+        run.rewritten_tables.add(ancestor_upstream=each - shift, upstream=each)
+    for file in backup.meta.files if backup else ():
+        run.files.append(file)
+        run.files[-1].name = name.replace("extbackupmeta", f"sst_files/{file.name}")
+        write(folder, run.files[-1].name, (backup.folder / file.name).read_bytes())
     write(folder, name, run.SerializeToString())
     append(folder, Migration(version=2, ingested_sst_paths=[name]))
     return folder / name

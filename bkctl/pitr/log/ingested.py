@@ -1,0 +1,240 @@
+"""Read the SST files that a restore has ingested into the logged cluster, and copied into its log.
+
+They are the files of the restored backup, with that backup's table IDs and timestamps. A reader
+gets their keys under the new IDs, as if all were committed when the restore finished. They lie
+between the base backup and the log: a logged write to a key wins, whatever its time.
+
+The runs of a resumed restore can have the same keys, so files may overlap.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import reduce
+
+import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
+
+from bkctl.codec.batch_join import aligned
+from bkctl.codec.memcomparable import encode
+from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs
+from bkctl.codec.string_assembly import concatenated, repeated
+from bkctl.errors import CorruptionError
+from bkctl.keys import KeyRange, KeySet
+from bkctl.mvcc.format.keys import DATA_PREFIX
+from bkctl.pitr.log.metadata import is_log_path
+from bkctl.pitr.log.part_reader import DamagedLogError
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.read.file_batches import Records, decode_pairs
+from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
+from bkctl.storage.base import NotFoundError
+from bkctl.tidb.tablecodec import table_of, table_prefix
+
+_PREFIX_SIZE = len(table_prefix(0))
+_BATCH_BYTES = 1 << 20
+_BATCHES_BEFORE_SEEK = 2
+
+Batches = Callable[[KeyRange], Iterator[PairBatch]]
+"""Yields the pairs of a key range in order."""
+OnDamage = Callable[[KeyRange, str], None]
+"""Gets the keys that are skipped, and the reason."""
+
+
+class CopiedFile(Struct, frozen=True, array_like=True):
+    """An SST file of one table or partition. `keys` has the ID that is in the file."""
+
+    name: str
+    size: int
+    sha256: bytes
+    keys: KeyRange
+
+    @contextmanager
+    def opened(self, log: BackupDir) -> Iterator[SstReader]:
+        """Open the file, and raise DamagedLogError if it, or a read in the block, shows damage."""
+        try:
+            with log.open_file(self.name) as stored:
+                if self.size and stored.size != self.size:
+                    raise CorruptionError(f"it has {stored.size} bytes, not {self.size}")
+                sst = SstReader(stored, "SST format")
+                # Readers skip files by these bounds, which have no checksum.
+                first = next(sst.entries(None, ahead=False), None)
+                is_below = first is not None and first[0] < _data_key(self.keys.start_key)
+                if is_below or next(sst.entries(_data_key(self.keys.end_key), ahead=False), None):
+                    raise CorruptionError("it has keys outside the range in its metadata")
+                yield sst
+        except DamagedLogError:
+            raise
+        except (NotFoundError, CorruptionError) as e:
+            what = "is missing" if isinstance(e, NotFoundError) else f"is corrupt: {e}"
+            message = f"{log.where}: the log file {self.name} {what}"
+            raise DamagedLogError(message, self.name, what) from None
+
+
+class IngestedFile(Struct, frozen=True, array_like=True):
+    """A write CF file, and the default CF files that may have its long values, in key order.
+
+    `keys` are its keys in the logged cluster, which count as committed at `ts`.
+    """
+
+    keys: KeyRange
+    writes: CopiedFile
+    values: tuple[CopiedFile, ...]
+    ts: int = 0
+
+    @property
+    def size(self) -> int:
+        return self.writes.size + sum(each.size for each in self.values)
+
+    def batches(self, log: BackupDir, keys: KeyRange) -> Iterator[PairBatch]:
+        """Yield the pairs of `keys`, which must overlap the file's; raise DamagedLogError."""
+        old, new = (each.start_key[:_PREFIX_SIZE] for each in (self.writes.keys, self.keys))
+        own = KeySet((self.keys,)).within(keys).span
+        start, end = (old + key[_PREFIX_SIZE:] for key in (own.start_key, own.end_key))
+
+        def values(first: bytes) -> Records:
+            for each in self.values:
+                if first < _data_key(each.keys.end_key):
+                    with each.opened(log) as other:
+                        yield from record_columns(other, first, _BATCH_BYTES)
+
+        with self.writes.opened(log) as sst:
+            records = record_columns(sst, _data_key(start), _BATCH_BYTES, _data_key(end))
+            last = None
+            for stored in decode_pairs(records, end, values):
+                batch = stored.without(~stored.keys.differs_from_previous(last))
+                last = stored.keys[len(stored) - 1]
+                if count := len(batch):
+                    moved = concatenated(repeated(new, count), batch.keys.trimmed(_PREFIX_SIZE, 0))
+                    yield replace(batch, keys=moved, commit_ts=np.full(count, self.ts, np.uint64))
+
+
+def files_of(run: IngestedSSTs) -> list[IngestedFile]:
+    """Return the files of one run of a restore; raise CorruptionError if they make no sense."""
+    new_ids = {each.ancestor_upstream: each.upstream for each in run.rewritten_tables}
+    is_rewritten = any(old != new for old, new in new_ids.items())
+    writes, values = list[CopiedFile](), defaultdict[int, dict[str, CopiedFile]](dict)
+    for each in run.files:
+        stem, _, family = each.name.removesuffix(".sst").rpartition("_")
+        table_id = table_of(each.start_key)
+        if (
+            not is_log_path(each.name)
+            or family not in ("write", "default")
+            or not table_id
+            or table_id != table_of(each.end_key)
+            or each.start_key >= each.end_key
+            or (is_rewritten and table_id not in new_ids)
+        ):
+            raise CorruptionError("it describes an invalid SST file")
+        file = CopiedFile(each.name, each.size, each.sha256, KeyRange(each.start_key, each.end_key))
+        if family == "write":
+            writes.append(file)
+        else:
+            values[table_id][stem] = file
+    paired = {each.name.removesuffix("_write.sst") for each in writes}
+    are_paired = all(stem in paired for own in values.values() for stem in own)
+    found = []
+    for file in writes:
+        table_id, keys = table_of(file.keys.start_key) or 0, file.keys
+        own = values[table_id]
+        if are_paired:
+            near = list(filter(None, [own.get(file.name.removesuffix("_write.sst"))]))
+        else:
+            meets = KeySet((keys,)).meets
+            near = sorted((e for e in own.values() if meets(e.keys)), key=_start_key)
+        prefix = table_prefix(new_ids.get(table_id) or table_id)
+        moved = KeyRange(*(prefix + key[_PREFIX_SIZE:] for key in (keys.start_key, keys.end_key)))
+        found.append(IngestedFile(moved, file, tuple(near)))
+    return found
+
+
+class IngestedRows(Struct, frozen=True, array_like=True):
+    """The files of some restores, in `layers` that are each sorted and without overlaps."""
+
+    layers: tuple[tuple[IngestedFile, ...], ...] = ()
+
+    @classmethod
+    def of(cls, files: Iterable[IngestedFile]) -> IngestedRows:
+        layers: list[list[IngestedFile]] = []
+        for file in sorted(files, key=_start_key):
+            free = (each for each in layers if each[-1].keys.end_key <= file.keys.start_key)
+            if (layer := next(free, None)) is None:
+                layers.append(layer := [])
+            layer.append(file)
+        return cls(tuple(map(tuple, layers)))
+
+    def __bool__(self) -> bool:
+        return bool(self.layers)
+
+    @property
+    def files(self) -> list[IngestedFile]:
+        """All files, in the order of their first keys."""
+        return sorted((file for layer in self.layers for file in layer), key=_start_key)
+
+    def within(self, keys: KeyRange) -> IngestedRows:
+        """Return the files that overlap `keys`."""
+        found = []
+        for layer in self.layers:
+            first = bisect_right(layer, keys.start_key, key=lambda each: each.keys.end_key)
+            stop = bisect_left(layer, keys.end_key, key=_start_key) if keys.end_key else None
+            found.append(layer[first:stop])
+        return IngestedRows(tuple(filter(None, found)))
+
+    def batches(
+        self, log: BackupDir, keys: KeyRange, on_damage: OnDamage | None = None
+    ) -> Iterator[PairBatch]:
+        """Yield the pairs of `keys` in order. Without `on_damage`, raise DamagedLogError."""
+
+        def read(layer: Iterable[IngestedFile]) -> Iterator[PairBatch]:
+            for file in layer:
+                try:
+                    yield from file.batches(log, keys)
+                except DamagedLogError as e:
+                    if on_damage is None:
+                        raise
+                    on_damage(file.keys, f"the log file {e.path} {e.what}")
+
+        return overlay(*map(read, self.within(keys).layers))
+
+
+class IngestedCursor:
+    """Looks up ascending keys below `end` in the pairs that `read` yields."""
+
+    def __init__(self, read: Batches, end: bytes) -> None:
+        self._read, self._end = read, end
+        self._batches: Iterator[PairBatch] | None = None
+        self._batch: PairBatch | None = None
+
+    def get(self, raw_key: bytes) -> bytes | None:
+        """Return the value of a key, or None if it was not ingested."""
+        skipped = 0
+        while self._batches is None or (self._batch and _last_key(self._batch) < raw_key):
+            if self._batches is None or skipped == _BATCHES_BEFORE_SEEK:
+                self._batches = self._read(KeyRange(raw_key, self._end))
+            self._batch, skipped = next(self._batches, None), skipped + 1
+        if (batch := self._batch) is None:
+            return None
+        at = bisect_left(batch.keys, raw_key)
+        return batch.values[at] if batch.keys[at] == raw_key and not batch.is_deleted[at] else None
+
+
+def overlay(*streams: Iterator[PairBatch]) -> Iterator[PairBatch]:
+    """Merge sorted streams. For a key that several have, the last stream wins."""
+    return (reduce(PairBatch.overlaid, step.values()) for step in aligned(streams))
+
+
+def _last_key(batch: PairBatch) -> bytes:
+    return batch.keys[len(batch) - 1]
+
+
+def _start_key(file: CopiedFile | IngestedFile) -> bytes:
+    return file.keys.start_key
+
+
+def _data_key(raw_key: bytes) -> bytes:
+    return DATA_PREFIX + encode(raw_key)

@@ -1,0 +1,266 @@
+"""The files that a restore has copied into the log are read as its tables' first rows."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs
+from bkctl.errors import DamagedBackupError
+from bkctl.history.sources.log import log_history
+from bkctl.mvcc.format.keys import versioned_key
+from bkctl.pitr.log.backup import open_log
+from bkctl.pitr.log.damage import LogSalvage
+from bkctl.pitr.replay import ingested_files
+from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.witnesses import Witness
+from bkctl.repository.read.chain_reader import BackupChoice, open_chain
+from bkctl.storage.local import LocalStorage
+from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.tablecodec import TablePart
+from tests.support.br.archives import BrArchive
+from tests.support.br.log_migrations import compact, migrate, point_restore, restore
+from tests.support.br.table_backups import CREATE_TABLE, ddl_job, row_key
+from tests.support.console import bkctl
+from tests.support.handmade_backups import put
+from tests.support.pitr.scenes import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene
+
+START, END, SHIFT = 12, 30, 3
+LONG = b"long" * 100
+RESTORED = {1: b"new", 2: b"new", 3: LONG, 4: b"new", 5: LONG}
+ROWS = TablePart(NEW)
+LOADED = "br restore loaded table `shop`.`new`"
+
+
+@pytest.fixture
+def scene(tmp_path: Path) -> Scene:
+    found = Scene(tmp_path)
+    found.create("/*from(br)*/CREATE TABLE new")
+    return found
+
+
+def ingest(
+    scene: Scene,
+    start: int = START,
+    end: int = END,
+    *,
+    handles: tuple[tuple[int, ...], ...] = ((1, 2, 3), (4, 5)),
+    table_id: int = NEW,
+    shift: int = SHIFT,
+    ts: int = 3,
+    uuid: int = 1,
+) -> Path:
+    """Record a restore of rows with the commit time `ts`, with files for each group of handles."""
+    backup = BrArchive(scene.folder / f"restored-{start}")
+    for group in handles:
+        keys = {row_key(table_id - shift, n): RESTORED[n] for n in group}
+        bounds = min(keys), max(keys) + b"\0"
+        writes = [put(key, ts, None if v == LONG else v, ts - 1) for key, v in keys.items()]
+        backup.add("write", writes, bounds)
+        if values := [(versioned_key(key, ts - 1), v) for key, v in keys.items() if v == LONG]:
+            backup.add("default", values, bounds)
+    return restore(scene.log.folder, start, end, [table_id], uuid, backup, shift)
+
+
+def rows(scene: Scene, at: int = END_TS, base: str = "base") -> dict[int, bytes]:
+    """Return the rows of the table `new` by handle, from a replay that must have no doubt."""
+    repository = StorageSpec("local", str(scene.folder / "repo"))
+    choice, log = BackupChoice(repository, base, at), scene.log.finish(END_TS)
+    opened = open_log(LocalStorage(log), spec=StorageSpec("local", str(log)))
+    with (
+        replaying(ReplayRequest(choice, select_keys(None), jobs=2), opened, scene.cluster) as done,
+        open_storage(done.storage) as storage,
+    ):
+        assert not [*done.gaps, *done.warnings, *choice.gate.verdict.notices]
+        found = list(open_chain(storage, done.name).scan(ROWS.prefix, ROWS.end))
+    assert all(each.commit_ts <= at for each in found)
+    return {each.key[-1]: each.value for each in found}
+
+
+def change(scene: Scene) -> dict[int, bytes]:
+    """Update, delete and insert rows, and return the result."""
+    scene.write(NEW, 3, 40)
+    scene.delete(NEW, 4, 41)
+    scene.write(NEW, 6, 42)
+    return {1: b"new", 2: b"new", 3: b"new", 5: LONG, 6: b"new"}
+
+
+def files_of(record: Path, family: str) -> list[Path]:
+    return sorted(record.parent.glob(f"sst_files/*/*_{family}.sst"))
+
+
+@pytest.mark.parametrize("shift", [0, SHIFT])
+@pytest.mark.parametrize("ts", [3, 20, 50, 5000])
+def test_later_writes_win_whatever_the_times_in_the_files(scene, shift, ts):
+    ingest(scene, shift=shift, ts=ts)
+    changed = change(scene)
+    assert (rows(scene, END), rows(scene)) == (RESTORED, changed)
+
+
+def test_workers_read_the_files_by_key_range(scene, monkeypatch):
+    monkeypatch.setattr(ingested_files, "_JOB_BYTES", 1)
+    ingest(scene)
+    changed = change(scene)
+    assert rows(scene) == changed
+
+
+def test_a_compacted_log_gives_the_same_rows(scene):
+    ingest(scene)
+    changed = change(scene)
+    compact(scene.log.finish(END_TS), 0, END_TS)
+    migrate(scene.log.folder)
+    assert rows(scene) == changed
+
+
+@pytest.mark.parametrize(("end", "at"), [(0, END_TS), (END, END - 1)])
+def test_an_unfinished_restore_is_a_gap(scene, end, at):
+    ingest(scene, end=end)
+    assert LOADED in scene.gaps(at)
+
+
+def test_the_runs_of_a_resumed_restore_count_together(scene):
+    ingest(scene, end=0, handles=((1, 2), (3, 4)))
+    ingest(scene, 20, handles=((2, 3), (4, 5)))
+    assert rows(scene) == RESTORED
+
+
+def test_the_end_of_another_restore_finishes_nothing(scene):
+    ingest(scene, end=0, handles=((1, 2),))
+    ingest(scene, 20, handles=((4, 5),), uuid=2)
+    assert LOADED in scene.gaps()
+
+
+def test_a_point_restore_stays_a_gap(scene):
+    ingest(scene)
+    point_restore(scene.log.folder, START - 1, 50, [NEW])
+    assert "loaded table `shop`.`new`" in scene.gaps()
+
+
+def test_a_point_restore_without_its_list_stays_a_gap(scene):
+    ingest(scene)
+    query = "CREATE DATABASE `__TiDB_BR_Temporary_Log_Restore_Checkpoint_1`"
+    scene.log.job(2, {"type": 1, "state": 6, "start_ts": END + 1, "query": query}, END + 2)
+    assert LOADED in scene.gaps()
+
+
+@pytest.mark.parametrize(("table_id", "written_at"), [(PLAIN, 0), (BARE, 11)])
+def test_files_that_were_ingested_beside_older_rows_are_a_gap(tmp_path, table_id, written_at):
+    scene = Scene(tmp_path)
+    if written_at:
+        scene.delete(table_id, 1, written_at)
+    ingest(scene, table_id=table_id)
+    assert "br restore loaded table" in scene.gaps()
+
+
+@pytest.mark.parametrize("other_end", [END, 0])
+def test_an_empty_table_needs_no_files_once_its_restore_has_finished(scene, other_end):
+    scene.log.job(2, ddl_job(CREATE_TABLE, 21, 21, 13) | {"query": "/*from(br)*/"}, 16)
+    ingest(scene, end=other_end, table_id=21)
+    assert (LOADED in scene.gaps()) == (not other_end)
+
+
+def test_a_table_under_the_temporary_name_of_bkctl_is_read(tmp_path):
+    scene = Scene(tmp_path)
+    scene.create("CREATE TABLE `new_restoring_abcdef_1`")
+    assert "bkctl restore --tidb loaded" in scene.gaps()
+    ingest(scene, 20, shift=0)
+    assert rows(scene) == RESTORED
+
+
+def test_the_cluster_shows_no_loss(scene):
+    ingest(scene, ts=20)
+    key = row_key(NEW, 1)
+    scene.cluster = Witness(
+        "the cluster",
+        lambda keys, ts: iter([(key, 20)] * (keys.start_key == ROWS.prefix and ts < 20)),
+    )
+    assert rows(scene) == RESTORED
+
+
+def test_the_files_have_the_old_values_and_no_changes(scene):
+    ingest(scene)
+    change(scene)
+    log = open_log(LocalStorage(scene.log.finish(END_TS)))
+    for start_ts in (11, 35):
+        with log_history(LocalStorage(scene.folder / "repo"), log, start_ts, None) as history:
+            found = [(e.key[-1], e.before, e.doubt) for e in history.changed(ROWS.prefix, ROWS.end)]
+            assert found == [(3, LONG, ""), (4, b"new", ""), (6, None, "")]
+            assert not history.ingested(NEW)
+            pairs = history.pairs_at(35, ROWS.prefix, ROWS.end)
+            assert {key[-1]: value for key, value in pairs} == RESTORED
+
+
+def later(scene: Scene, name: str, end_ts: int, handles: dict[int, int]) -> None:
+    own = {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 2, 2: 2}, NEW: handles}
+    scene.backup(name, end_ts, own, (FULL, PLAIN, EMPTY, BARE, NEW))
+
+
+def test_a_later_backup_shows_a_loss_only_if_there_is_one(scene):
+    ingest(scene, handles=((1, 2), (4,)), ts=11)
+    scene.delete(NEW, 4, 41)
+    later(scene, "during", 20, {1: 11})
+    later(scene, "after", 60, {1: 11, 2: 11})
+    assert rows(scene, 60) == rows(scene, 60, "during") == {1: b"new", 2: b"new"}
+    source = "--storage", scene.folder / "repo", "--log", scene.log.folder
+    done = bkctl("verify", "--all", *source)
+    assert done.code == 0, done.stdout + done.stderr
+    later(scene, "last", 80, {1: 11, 2: 11, 7: 70})
+    assert "the later backup last has rows" in scene.gaps(80)
+
+
+@pytest.mark.parametrize("family", ["write", "default"])
+@pytest.mark.parametrize("damage", ["missing", "flipped", "swapped"])
+def test_a_damaged_file_is_never_delivered(scene, family, damage):
+    first, second = files_of(ingest(scene), family)
+    data = first.read_bytes()
+    first.write_bytes(
+        second.read_bytes() if damage == "swapped" else bytes([data[0] ^ 1]) + data[1:]
+    )
+    if damage == "missing":
+        first.unlink()
+    with pytest.raises(DamagedBackupError, match=first.name):
+        rows(scene)
+    scene.gaps(salvage=LogSalvage())
+    assert row_key(NEW, 3) in scene.uncertain
+    assert row_key(FULL, 1) not in scene.uncertain
+    done = bkctl("verify", "--log", scene.log.folder)
+    assert (done.code, first.name in done.stdout + done.stderr) == (5, True)
+
+
+@pytest.mark.parametrize("damage", ["bounds", "old ID", "new ID", "tag"])
+def test_a_corrupt_record_gives_no_wrong_rows(scene, damage):
+    record = ingest(scene)
+    run = IngestedSSTs.FromString(record.read_bytes())
+    if damage == "bounds":
+        run.files[0].end_key = row_key(NEW - SHIFT, 2)
+    run.rewritten_tables[0].ancestor_upstream += damage == "old ID"
+    run.rewritten_tables[0].upstream += damage == "new ID"
+    data = bytearray(run.SerializeToString())
+    if damage == "tag":
+        data[2 + data[1]] |= 0x20
+    record.write_bytes(data)
+    if damage == "new ID":
+        assert LOADED in scene.gaps()
+    else:
+        with pytest.raises(DamagedBackupError):
+            rows(scene)
+
+
+def test_a_truncation_may_remove_the_files_of_an_older_restore(scene):
+    for each in files_of(ingest(scene, 6, 8, table_id=PLAIN, uuid=2), "*"):
+        each.unlink()
+    ingest(scene)
+    (scene.log.finish(END_TS) / "v1_stream_trancate_safepoint.txt").write_text("9")
+    assert rows(scene) == RESTORED
+    assert bkctl("verify", "--log", scene.log.folder, "--level", "deep").code == 0
+
+
+def test_a_copy_of_the_log_has_the_files(scene):
+    record = ingest(scene)
+    log = scene.log.finish(END_TS)
+    done = bkctl("copy", log, scene.folder / "copy")
+    assert done.code == 0, done.stderr
+    for each in files_of(record, "*"):
+        [copied] = (scene.folder / "copy").rglob(each.name)
+        assert copied.read_bytes() == each.read_bytes()
