@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -13,19 +14,28 @@ from bkctl.storage.wrapping import WrappedStorage
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.storage.spec import StorageSpec
 
 
 class OverlayStorage(WrappedStorage):
-    """A storage for reading that adds the directory `name` of `holder` to the storage `inner`.
+    """A storage for reading that adds the directory `spec.overlay`, in `holder`, to `inner`.
 
     A listing of the root omits the objects in the added directory, because the root can itself be a
-    backup, to which those objects do not belong. With `cipher`, they are decrypted as
+    backup, to which those objects do not belong. With a key, they are decrypted as
     `bkctl.storage.scratch` describes.
     """
 
-    def __init__(self, inner: Storage, holder: Storage, name: str, cipher: Cipher | None) -> None:
+    def __init__(self, inner: Storage, holder: Storage, spec: StorageSpec) -> None:
         super().__init__(inner)
-        self._name, self._local = name, holder if cipher is None else _Decrypted(holder, cipher)
+        self._name, self._spec, cipher = Path(spec.overlay).name, spec, spec.overlay_cipher
+        self._local = holder if cipher is None else _Decrypted(holder, cipher)
+
+    def _made(self, name: str) -> RandomReader | None:
+        make, source = self._spec.overlay_maker, self._spec.overlay_source
+        if make is None or source is None or self._holder(name) is self._inner:
+            return None
+        work_dir = None if self._spec.overlay_holder else Path(self._spec.overlay).parent
+        return make(self._local, source, name, work_dir)
 
     def _holder(self, name: str) -> Storage:
         return self._local if name.partition("/")[0] == self._name else self._inner
@@ -48,13 +58,15 @@ class OverlayStorage(WrappedStorage):
         return found if prefix else tuple(sorted({*found, self._name}))
 
     def read(self, name: str, limit: int | None = None) -> bytes:
+        if (made := self._made(name)) is not None:
+            return made.read_at(0, made.size)
         return self._holder(name).read(name, limit)
 
     def open(self, name: str) -> RandomReader:
-        return self._holder(name).open(name)
+        return self._made(name) or self._holder(name).open(name)
 
     def open_end(self, name: str, length: int, size: int = 0) -> RandomReader:
-        return self._holder(name).open_end(name, length, size)
+        return self._made(name) or self._holder(name).open_end(name, length, size)
 
     def close(self) -> None:
         self._local.close()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -12,7 +14,10 @@ from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
+    from bkctl.storage.base import RandomReader, Storage
     from bkctl.storage.limit import RateLimit
+
+type FileMaker = Callable[[Storage, StorageSpec, str, Path | None], RandomReader | None]
 
 MASK = "***"
 RELAY = "relay"
@@ -36,6 +41,10 @@ class StorageSpec(Struct, frozen=True):
       overlay      a local directory that readers see as one more directory of the storage
       overlay_holder  the parent directory of `overlay`, if it is on another machine
       overlay_cipher  the key of the temporary files in `overlay`, if they are encrypted
+      overlay_maker  returns the content of a file in `overlay` that is only a placeholder, or None.
+                   It gets the storage with `overlay`, `overlay_source`, the file's object name,
+                   and a directory for temporary files, or None on another machine
+      overlay_source  the storage that has the data of those files
       salvages_reports  as in `Storage`
 
     `rate_limit` and the fields from `meta_cipher` on are not in the URL; the caller sets them with
@@ -54,6 +63,8 @@ class StorageSpec(Struct, frozen=True):
     overlay_holder: StorageSpec | None = None
     salvages_reports: bool = False
     overlay_cipher: Cipher | None = None
+    overlay_maker: FileMaker | None = None
+    overlay_source: StorageSpec | None = None
 
     @property
     def has_key(self) -> bool:

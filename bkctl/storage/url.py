@@ -168,9 +168,9 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
         storage = MetricsStorage(storage, metrics)
     storage = BrRepositoryView(storage, only, only and spec.display)
     if spec.overlay:
-        folder = Path(spec.overlay)
-        holder = open_backend(spec.overlay_holder or StorageSpec("local", str(folder.parent)))
-        storage = OverlayStorage(storage, holder, folder.name, spec.overlay_cipher)
+        parent = StorageSpec("local", str(Path(spec.overlay).parent))
+        holder = open_backend(spec.overlay_holder or parent)
+        storage = OverlayStorage(storage, holder, spec)
     storage.meta_cipher, storage.salvages_reports = spec.meta_cipher, spec.salvages_reports
     return storage
 

@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import reduce
+from itertools import accumulate
 
 import numpy as np
 from msgspec import Struct
@@ -118,9 +119,9 @@ def files_of(run: IngestedSSTs) -> list[IngestedFile]:
     """Return the files of one run of a restore; raise CorruptionError if they make no sense."""
     new_ids = {each.ancestor_upstream: each.upstream for each in run.rewritten_tables}
     is_rewritten = any(old != new for old, new in new_ids.items())
-    writes, values = list[CopiedFile](), defaultdict[int, dict[str, CopiedFile]](dict)
+    writes, values = (defaultdict[int, list[CopiedFile]](list) for _ in range(2))
     for each in run.files:
-        stem, _, family = each.name.removesuffix(".sst").rpartition("_")
+        family = each.name.removesuffix(".sst").rpartition("_")[2]
         table_id = table_of(each.start_key)
         if (
             not is_log_path(each.name)
@@ -132,24 +133,18 @@ def files_of(run: IngestedSSTs) -> list[IngestedFile]:
         ):
             raise CorruptionError("it describes an invalid SST file")
         file = CopiedFile(each.name, each.size, each.sha256, KeyRange(each.start_key, each.end_key))
-        if family == "write":
-            writes.append(file)
-        else:
-            values[table_id][stem] = file
-    paired = {each.name.removesuffix("_write.sst") for each in writes}
-    are_paired = all(stem in paired for own in values.values() for stem in own)
+        (writes if family == "write" else values)[table_id].append(file)
     found = []
-    for file in writes:
-        table_id, keys = table_of(file.keys.start_key) or 0, file.keys
-        own = values[table_id]
-        if are_paired:
-            near = list(filter(None, [own.get(file.name.removesuffix("_write.sst"))]))
-        else:
-            meets = KeySet((keys,)).meets
-            near = sorted((e for e in own.values() if meets(e.keys)), key=_start_key)
+    for table_id, own in writes.items():
         prefix = table_prefix(new_ids.get(table_id) or table_id)
-        moved = KeyRange(*(prefix + key[_PREFIX_SIZE:] for key in (keys.start_key, keys.end_key)))
-        found.append(IngestedFile(moved, file, tuple(near)))
+        # The two families need not be cut at the same keys.
+        long = sorted(values[table_id], key=_start_key)
+        reached = list(accumulate((each.keys.end_key for each in long), max))
+        for file in own:
+            start, end = file.keys.start_key, file.keys.end_key
+            near = long[bisect_right(reached, start) : bisect_left(long, end, key=_start_key)]
+            moved = KeyRange(prefix + start[_PREFIX_SIZE:], prefix + end[_PREFIX_SIZE:])
+            found.append(IngestedFile(moved, file, tuple(near)))
     return found
 
 

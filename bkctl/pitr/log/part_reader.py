@@ -144,7 +144,7 @@ class PartReader(PartDecoder):
         if not (runs := joined(spans)):
             return [None] * len(parts)
         with self._naming(parts[0]), self._backup_dir.open_file(parts[0].path) as file:
-            held = [_Held(file.read_at(start, end - start)) for start, end in runs]
+            held = [HeldBytes(file.read_at(start, end - start)) for start, end in runs]
 
         def section(start: int, end: int) -> Section | None:
             at = bisect_right(runs, start, key=itemgetter(0)) - 1
@@ -176,7 +176,9 @@ class PartReader(PartDecoder):
             raise DamagedLogError(message, part.path, what) from None
 
 
-class _Held(RandomReader):
+class HeldBytes(RandomReader):
+    """A reader of bytes that are in memory."""
+
     def __init__(self, data: bytes) -> None:
         self._data = data
 

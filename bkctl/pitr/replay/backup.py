@@ -33,7 +33,7 @@ from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.pitr.replay.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap, describe_table
-from bkctl.pitr.replay.ingested_files import CHANGES, write_merged
+from bkctl.pitr.replay.ingested_files import CHANGES, has_placeholders, remake, write_merged
 from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
@@ -430,8 +430,13 @@ class _Replayer:
             )
         with temp_file_errors(folder.parent):
             self._publish(folder, files, covered, uncovered, selected, _keys_of(gaps) - absent)
+        spec = replace(
+            self._request.backup.storage, overlay=str(folder), overlay_cipher=self._cipher
+        )
+        if has_placeholders(files):
+            spec = replace(spec, overlay_maker=remake, overlay_source=self._log.log.spec)
         return ReplayedBackup(
-            replace(self._request.backup.storage, overlay=str(folder), overlay_cipher=self._cipher),
+            spec,
             folder.name,
             tuple(gaps),
             frozenset(gap.index for gap in rebuilt if gap.index),

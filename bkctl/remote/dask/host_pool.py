@@ -300,7 +300,8 @@ class HostPool:
     ) -> StorageSpec:
         own = self._storage_for(agent, spec, staging)
         is_direct = staging is None and spec in self._readable
-        return replace(spec, overlay_holder=own.overlay_holder) if is_direct else own
+        direct = replace(spec, overlay_holder=own.overlay_holder, overlay_source=own.overlay_source)
+        return direct if is_direct else own
 
     def _receive(self, seconds: float) -> list[PoolEvent]:
         if self._scheduler.is_lost:
@@ -369,6 +370,9 @@ def _check_storage(check: _StorageCheck) -> None:
 
 def _fingerprints(spec: StorageSpec, names: Sequence[str]) -> dict[str, bytes]:
     """Return a digest of each object's size and last bytes, or b"" if it does not exist."""
+    if spec.overlay_source is not None:
+        with open_storage(spec.overlay_source) as source:
+            source.list_folders()  # A host must reach it too.
     with open_storage(spec) as storage:
         digests = map_concurrently(partial(_fingerprint, spec, storage), names)
     return dict(zip(names, digests, strict=True))

@@ -191,6 +191,8 @@ class TopologyExecutor(DaskExecutor):
             if spec.overlay:
                 holder = StorageSpec("local", str(Path(spec.overlay).parent))
                 own = replace(own, overlay_holder=self._relay.offer(holder, None))
+            if spec.overlay_source and spec.overlay_source.scheme == "local":
+                own = replace(own, overlay_source=self._relay.offer(spec.overlay_source, None))
             self._specs[key] = own
         return self._specs[key]
 

@@ -12,11 +12,12 @@ from bkctl.history.sources.log import log_history
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
-from bkctl.pitr.replay import ingested_files
+from bkctl.pitr.replay import ingested_files, sst_files
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
 from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.storage.local import LocalStorage
+from bkctl.storage.scratch import scratch_cipher
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import TablePart
 from tests.support.br.archives import BrArchive
@@ -103,6 +104,40 @@ def test_workers_read_the_files_by_key_range(scene, monkeypatch):
     ingest(scene)
     changed = change(scene)
     assert rows(scene) == changed
+
+
+@pytest.mark.parametrize("is_secret", [False, True])
+def test_large_tables_take_no_temporary_space(scene, monkeypatch, is_secret):
+    monkeypatch.setattr(ingested_files, "_MOST_KEPT_BYTES", 0)
+    monkeypatch.setattr(sst_files, "_FILE_BYTES", 40)
+    monkeypatch.setattr(
+        "bkctl.pitr.replay.backup.scratch_cipher", lambda _: scratch_cipher(is_secret)
+    )
+    record, changed = ingest(scene), change(scene)
+    assert rows(scene) == changed
+    choice = BackupChoice(StorageSpec("local", str(scene.folder / "repo")), "base")
+    log = open_log(LocalStorage(scene.log.folder), spec=StorageSpec("local", str(scene.log.folder)))
+    with (
+        replaying(ReplayRequest(choice, select_keys(None)), log) as done,
+        open_storage(done.storage) as storage,
+    ):
+        chain = open_chain(storage, done.name)
+        own = [each.name for each in chain.newest[1].files if ROWS.prefix <= each.start_key]
+        assert len(own) > 2
+        assert not any(any(Path(done.storage.overlay, name).read_bytes()) for name in own)
+        ingested_files._remade.clear()
+        files_of(record, "write")[0].unlink()
+        with pytest.raises(DamagedBackupError, match="is missing"):
+            list(chain.pairs(ROWS.prefix, ROWS.end))
+
+
+def test_a_file_can_have_its_long_values_in_several_files(scene):
+    backup, keys = BrArchive(scene.folder / "restored"), [row_key(NEW, n) for n in (1, 2)]
+    backup.add("write", [put(key, 3, None, 2) for key in keys], (keys[0], keys[1] + b"\0"))
+    for key in reversed(keys):
+        backup.add("default", [(versioned_key(key, 2), LONG)], (key, key + b"\0"))
+    restore(scene.log.folder, START, END, [NEW], backup=backup)
+    assert rows(scene) == {1: LONG, 2: LONG}
 
 
 def test_a_compacted_log_gives_the_same_rows(scene):
