@@ -13,7 +13,7 @@ from msgspec.structs import astuple, replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_http.safe_point import fetch_gc_services
-from bkctl.clients.release import INGEST_RACE
+from bkctl.clients.release import INGEST_RACE, unknown_release
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import ScanRequest
 from bkctl.errors import UsageError
@@ -65,7 +65,8 @@ def find_ingest_bug(pd: PdClient) -> Iterator[Hazard]:
 def find_unlisted(request: ClusterRequest, found: Subscribers) -> Iterator[Hazard]:
     """Yield a hazard for each service that holds back GC, although etcd has no record of it.
 
-    It may be of a release that keeps its tasks under other keys.
+    It may be of a release that keeps its tasks under other keys. With a known release, a log
+    backup's safe point means nothing: `br log stop` can leave it behind for a day.
     """
     try:
         services = fetch_gc_services(request.pd, request.tls)
@@ -77,9 +78,16 @@ def find_unlisted(request: ClusterRequest, found: Subscribers) -> Iterator[Hazar
         ("ticdc", Overrule.CHANGEFEED, "TiCDC changefeed", found.has_ticdc),
         ("log-backup-coordinator", Overrule.LOG_TASK, "log backup task", bool(found.tasks)),
     ):
-        if not is_listed and any(each.startswith(prefix) for each in services):
+        if is_listed or not any(each.startswith(prefix) for each in services):
+            continue
+        if kind is Overrule.CHANGEFEED or _is_unknown_release(request):
             harm = f"{prefix} holds back GC, so a {name} that PD does not list may miss the data"
             yield Hazard(kind, f"any {name} that PD does not list", harm)
+
+
+def _is_unknown_release(request: ClusterRequest) -> bool:
+    with PdClient(request.pd, request.tls) as pd:
+        return bool(unknown_release(pd.stores()))
 
 
 def refuse_ingestion(hazards: Iterable[Hazard], verdict: Verdict, what: str, advice: str) -> None:

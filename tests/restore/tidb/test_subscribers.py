@@ -292,7 +292,7 @@ def test_a_release_with_the_ingest_race_gets_transactions(site, fits, monkeypatc
 @pytest.mark.parametrize(
     ("service", "etcd", "is_ingested"),
     [
-        ("log-backup-coordinator", feed("other.*"), False),
+        ("log-backup-coordinator", feed("other.*"), True),
         ("ticdc-default-1", {}, False),
         ("ticdc-default-1", feed("other.*"), True),
         ("ticdc-default-1", {b"/tidb/cdc/default/__cdc_meta__/meta/meta-version": b"1"}, True),
