@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -14,31 +13,34 @@ from bkctl.storage.wrapping import WrappedStorage
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
-    from bkctl.storage.spec import StorageSpec
 
 
 class OverlayStorage(WrappedStorage):
-    """A storage for reading that adds the directory `spec.overlay`, in `holder`, to `inner`.
+    """A storage for reading that adds the directory `name` of `holder` to the storage `inner`.
 
     A listing of the root omits the objects in the added directory, because the root can itself be a
-    backup, to which those objects do not belong. With a key, they are decrypted as
-    `bkctl.storage.scratch` describes.
+    backup, to which those objects do not belong. With `cipher`, they are decrypted as
+    `bkctl.storage.scratch` describes. `make` gets the holder and an object's name, and returns the
+    content if the stored object is only a placeholder.
     """
 
-    def __init__(self, inner: Storage, holder: Storage, spec: StorageSpec) -> None:
+    def __init__(
+        self,
+        inner: Storage,
+        holder: Storage,
+        name: str,
+        cipher: Cipher | None,
+        make: Callable[[Storage, str], RandomReader | None],
+    ) -> None:
         super().__init__(inner)
-        self._name, self._spec, cipher = Path(spec.overlay).name, spec, spec.overlay_cipher
-        self._local = holder if cipher is None else _Decrypted(holder, cipher)
-
-    def _made(self, name: str) -> RandomReader | None:
-        make, source = self._spec.overlay_maker, self._spec.overlay_source
-        if make is None or source is None or self._holder(name) is self._inner:
-            return None
-        work_dir = None if self._spec.overlay_holder else Path(self._spec.overlay).parent
-        return make(self._local, source, name, work_dir)
+        self._make = make
+        self._name, self._local = name, holder if cipher is None else _Decrypted(holder, cipher)
 
     def _holder(self, name: str) -> Storage:
         return self._local if name.partition("/")[0] == self._name else self._inner
+
+    def _made(self, name: str) -> RandomReader | None:
+        return self._make(self._local, name) if self._holder(name) is self._local else None
 
     def is_overlay(self, folder: str) -> bool:
         return folder == self._name

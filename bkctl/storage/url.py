@@ -18,6 +18,7 @@ import re
 from collections.abc import Callable
 from contextlib import suppress
 from difflib import get_close_matches
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
@@ -25,7 +26,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError, missing_library
-from bkctl.storage.base import Storage, check_name
+from bkctl.storage.base import RandomReader, Storage, check_name
 from bkctl.storage.br_repository import SNAPSHOTS, BrRepositoryView, split_snapshot_path
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.metrics import Metrics, MetricsStorage
@@ -168,11 +169,18 @@ def open_storage(spec: StorageSpec, metrics: Metrics | None = None) -> Storage:
         storage = MetricsStorage(storage, metrics)
     storage = BrRepositoryView(storage, only, only and spec.display)
     if spec.overlay:
-        parent = StorageSpec("local", str(Path(spec.overlay).parent))
-        holder = open_backend(spec.overlay_holder or parent)
-        storage = OverlayStorage(storage, holder, spec)
+        folder, make = Path(spec.overlay), partial(_make_overlay_file, spec)
+        holder = open_backend(spec.overlay_holder or StorageSpec("local", str(folder.parent)))
+        storage = OverlayStorage(storage, holder, folder.name, spec.overlay_cipher, make)
     storage.meta_cipher, storage.salvages_reports = spec.meta_cipher, spec.salvages_reports
     return storage
+
+
+def _make_overlay_file(spec: StorageSpec, holder: Storage, name: str) -> RandomReader | None:
+    if spec.overlay_maker is None or spec.overlay_source is None:
+        return None
+    work_dir = None if spec.overlay_holder else Path(spec.overlay).parent
+    return spec.overlay_maker(holder, spec.overlay_source, name, work_dir)
 
 
 def split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
