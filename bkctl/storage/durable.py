@@ -27,7 +27,7 @@ from bkctl.storage.base import TEMPORARY_PREFIX, map_concurrently
 OPEN_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 # O_NONBLOCK: opening a named pipe must not wait for its other end.
 OPEN_FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+OPEN_NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _NO_LOCKS = frozenset({errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EINVAL, errno.EPERM})
 _MARKER_POLL_SECONDS = 0.05
 _STALE_MARKER_SECONDS = 60.0
@@ -103,7 +103,7 @@ def make_directories(path: Path) -> None:
 
 def create_empty(folder: int, name: str) -> None:
     """Create an empty file; raise FileExistsError if the name exists."""
-    close_descriptor(os.open(name, _OPEN_NEW, FILE_MODE, dir_fd=folder))
+    close_descriptor(os.open(name, OPEN_NEW, FILE_MODE, dir_fd=folder))
 
 
 def remove_files(folder: int, names: Sequence[str]) -> bool:
@@ -136,7 +136,7 @@ def write_temporary(folder: int, data: bytes, *, is_shared: bool = False) -> str
     A file that `is_shared` gets the owner of the directory. If it has only zeros, it is sparse.
     """
     temporary = f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}"
-    fd = os.open(temporary, _OPEN_NEW, FILE_MODE, dir_fd=folder)
+    fd = os.open(temporary, OPEN_NEW, FILE_MODE, dir_fd=folder)
     with removed_on_failure(folder, temporary), os.fdopen(fd, "wb") as file:
         if is_shared:
             _inherit_owner(folder, fd)
@@ -246,7 +246,7 @@ def copy_into(folder: int, name: str, source: int) -> None:
     The copy is synced to disk, so the source can safely be deleted afterwards.
     """
     temporary = f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}"
-    fd = os.open(temporary, _OPEN_NEW, FILE_MODE, dir_fd=folder)
+    fd = os.open(temporary, OPEN_NEW, FILE_MODE, dir_fd=folder)
     with removed_on_failure(folder, temporary):
         with os.fdopen(fd, "wb") as target, os.fdopen(os.dup(source), "rb") as origin:
             shutil.copyfileobj(origin, target, 1 << 20)

@@ -1,30 +1,47 @@
-"""Reads the key ranges that a br log backup task observes, from the etcd in PD.
+"""Reads the br log backup tasks of a cluster from the etcd in PD.
 
-    /tidb/br-stream/info/NAME                 StreamBackupTaskInfo; field 2 is the start timestamp
-    /tidb/br-stream/ranges/NAME/START_KEY     the end key
+    /tidb/br-stream/info/NAME                        StreamBackupTaskInfo
+    /tidb/br-stream/ranges/NAME/START_KEY            the end key
+    /tidb/br-stream/storage-checkpoint/NAME/STORE    what the store has saved as the checkpoint
 
-The ranges are fixed when the task starts, and are removed when it is stopped. Source: TiDB's
-br/pkg/streamhelper.
+The ranges are fixed when the task starts, and are removed when it is stopped. The info can have
+credentials and keys, which are never read. Source: TiDB's br/pkg/streamhelper.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from google.protobuf import empty_pb2, unknown_fields
 from google.protobuf.message import DecodeError
+from msgspec import Struct
 
 from bkctl.clients.etcd.keys import read_pairs
 from bkctl.clients.pd import PdClient
+from bkctl.codec.proto.log_task_pb2 import StreamBackupTaskInfo
 
 _TASKS, _RANGES = b"/tidb/br-stream/info/", b"/tidb/br-stream/ranges/"
-_START_TS = 2
+_CHECKPOINTS = b"/tidb/br-stream/storage-checkpoint/"
 
 
-def read_tasks(pd: PdClient) -> Iterator[tuple[str, list[tuple[bytes, bytes]]]]:
-    """Yield the name and the raw key ranges of each task, whether it is running or paused."""
-    for name, _ in read_pairs(pd, _TASKS):
-        yield name.decode(errors="replace"), list(read_pairs(pd, _RANGES + name + b"/"))
+class TaskInfo(Struct, frozen=True):
+    """The name, start and storage of a log backup task.
+
+    `scheme` is that of the storage's URL, or "" if it is unknown. `settings` has its `path`, or
+    its `bucket`, its `prefix` and those URL options that say where and how files are stored.
+    """
+
+    name: str = ""
+    start_ts: int = 0
+    scheme: str = ""
+    settings: tuple[tuple[str, str], ...] = ()
+    is_encrypted: bool = False
+
+
+def read_tasks(pd: PdClient) -> Iterator[tuple[TaskInfo, list[tuple[bytes, bytes]]]]:
+    """Yield the info and the raw key ranges of each task, whether it is running or paused."""
+    for name, stored in read_pairs(pd, _TASKS):
+        info = _parse(name.decode(errors="replace"), stored)
+        yield info, list(read_pairs(pd, _RANGES + name + b"/"))
 
 
 def read_task_ranges(pd: PdClient, start_ts: int) -> list[tuple[bytes, bytes]] | None:
@@ -32,16 +49,23 @@ def read_task_ranges(pd: PdClient, start_ts: int) -> list[tuple[bytes, bytes]] |
 
     Raise ClusterError if PD does not answer.
     """
-    for name, info in read_pairs(pd, _TASKS):
-        if _start_ts(info) == start_ts:
-            return list(read_pairs(pd, _RANGES + name + b"/")) or None
-    return None
+    return next((own or None for info, own in read_tasks(pd) if info.start_ts == start_ts), None)
 
 
-def _start_ts(info: bytes) -> int | None:
+def read_saved_checkpoints(pd: PdClient, task: TaskInfo) -> dict[str, int]:
+    """Map store IDs, as text, to a checkpoint that the store has written to the task's storage."""
+    pairs = read_pairs(pd, _CHECKPOINTS + task.name.encode() + b"/")
+    return {store.decode(errors="replace"): int.from_bytes(ts) for store, ts in pairs}
+
+
+def _parse(name: str, stored: bytes) -> TaskInfo:
     try:
-        fields = unknown_fields.UnknownFieldSet(empty_pb2.Empty.FromString(info))
+        info = StreamBackupTaskInfo.FromString(stored)
     except DecodeError:
-        return None
-    listed = (fields[number] for number in range(len(fields)))
-    return next((each.data for each in listed if each.field_number == _START_TS), None)
+        return TaskInfo(name)
+    scheme = info.storage.WhichOneof("backend") or ""
+    fields = getattr(info.storage, scheme).ListFields() if scheme else ()
+    settings = tuple((f.name.replace("_", "-"), e) for f, e in fields if isinstance(e, str))
+    has_key = bool(info.security_config.WhichOneof("encryption"))
+    is_encrypted = has_key or info.storage.azblob.HasField("encryption_key")
+    return TaskInfo(name, info.start_ts, scheme, settings, is_encrypted)

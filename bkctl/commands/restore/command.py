@@ -67,9 +67,10 @@ cannot read passes through this machine, as it does without --topology.
 
 With --pd and --tidb, tables are added to a TiDB cluster that is in use. They get new table IDs and,
 with --rename, new names (docs/restore-tables.md). A table gets its final name only when it is
-complete, unless a changefeed would not follow. If a log backup or a changefeed covers the tables,
-they are written as transactions, so that it gets the rows. --partition restores single
-partitions into a copy, and prints the statements that put their rows back.
+complete, unless a changefeed would not follow. A log backup task gets a copy of the ingested files
+where that is possible. Otherwise, and for a changefeed, the tables are written as transactions.
+--partition restores single partitions into a copy, and prints the statements that put their rows
+back.
 
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
@@ -237,7 +238,7 @@ def _into_running_cluster(
             as_json,
             dry_run=dry_run,
             empty_indexes=empty_indexes,
-            had_preview=options.log_backup.log_url is not None,
+            log_spec=None if options.log_backup.log_url is None else options.log_backup.spec(),
         )
     if options.cluster.as_new:
         return put_back(into, options.progress, as_json, dry_run=dry_run)

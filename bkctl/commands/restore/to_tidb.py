@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.tidb.model import RestoredTable, TablesResult
+    from bkctl.storage.spec import StorageSpec
 
 _MAX_SHOWN = 50
 
@@ -93,12 +94,12 @@ def into_tidb(
     *,
     dry_run: bool,
     empty_indexes: frozenset[tuple[int, int]] = frozenset(),
-    had_preview: bool = False,
+    log_spec: StorageSpec | None = None,
 ) -> int:
     """Restore tables from a backup into a running TiDB, print the result, and return the exit code.
 
-    With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`. If a log's
-    replay `had_preview`, that has already named the tables that TiDB can bring back itself.
+    With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`. `log_spec` is
+    --log; the preview of its replay has already named the tables that TiDB can bring back itself.
     """
     from bkctl.restore.tidb.model import TablesRequest
     from bkctl.restore.tidb.run import plan_tables, restore_tables
@@ -106,8 +107,8 @@ def into_tidb(
 
     what = request.what
     check_table_options(request)
-    renames, tell = Renames.parse(tidb.rename or ()), None if had_preview else tell_of_flashbacks
-    tables = TablesRequest(request, server, renames, empty_indexes, tell)
+    renames, tell = Renames.parse(tidb.rename or ()), None if log_spec else tell_of_flashbacks
+    tables = TablesRequest(request, server, renames, empty_indexes, tell, log_spec)
     if dry_run:
         result = plan_tables(tables)
     else:
@@ -180,6 +181,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
                 "stands_as": each.temporary,
                 "left_out": each.left_out,
                 "written_for": list(each.written_for),
+                "copied_to": each.copied_to,
                 "enable_ttl": each.enable_ttl,
             }
             for each in result.tables
@@ -279,6 +281,8 @@ def _print_table(page: Page, each: RestoredTable) -> None:
         page.line(f"          skipped: {each.left_out}")
     if each.written_for:
         page.line(f"          in transactions, for {' and '.join(each.written_for)}")
+    if each.copied_to:
+        page.line(f"          ingested, with a copy of the files for {each.copied_to}")
     if each.problem and each.temporary == each.new_name:
         page.line(f"          {each.problem}; do not use the table")
     elif each.problem:

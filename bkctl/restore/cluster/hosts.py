@@ -105,11 +105,12 @@ def choose_route(
     layout: Layout,
     fence: Fence,
     warn: Notify,
+    keep_log_writers: Callable[[HostPool], str] = lambda pool: "",
 ) -> tuple[ReadPlace, HostWork | None]:
     """Decide whether the cluster's hosts or this machine read the backup and upload its data.
 
     Return (the decision and its reason, the runner of jobs on the hosts). The runner is None if
-    this machine does the work.
+    this machine does the work. `keep_log_writers` is like `HostPool.keep`.
     """
     pool = request.hosts
     if pool is None:
@@ -124,6 +125,8 @@ def choose_route(
         reason = f"no host can read the backup ({problem})"
     elif problem := pool.keep(check_target, work.target):
         reason = f"no host reaches the cluster ({problem})"
+    elif problem := keep_log_writers(pool):
+        reason = f"no host can write to the log backup ({problem})"
     else:
         reason = ""
         if request.what.backup.storage.overlay:

@@ -16,12 +16,15 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.sorted_strings import common_with_previous
 from bkctl.codec.string_assembly import concatenated
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.codec.varint import encode_uvarint
+from bkctl.mvcc.entries.accounting import Accounting
 from bkctl.mvcc.entries.sst_properties import MvccPropertiesCollector, RangePropertiesCollector
+from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.raw_keys import encode_data_keys
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.repository.read.pair_batches import PairBatch
@@ -47,12 +50,14 @@ class RecordFile(Struct, frozen=True):
 
     The code that ingests the file must delete it afterwards. `properties` are TiKV's table
     properties, if they must be added in the upload. `cipher` is its key as a temporary file.
+    `summary`, on request, is its first and last data key, and its totals as in backupmeta.
     """
 
     path: Path
     family: str
     properties: Mapping[str, bytes] | None = None
     cipher: Cipher | None = None
+    summary: tuple[bytes, bytes, Accounting] | None = None
 
     def open(self) -> ScratchReader:
         """Open the file for reading its plaintext."""
@@ -88,15 +93,16 @@ def write_records(
     piece_bytes: int = PIECE_BYTES,
     *,
     cipher: Cipher | None = None,
+    sums: bool = False,
 ) -> Iterator[tuple[RecordFile, ...]]:
     """Write sorted pairs as MVCC records committed at `ts`, and yield the SST files in batches.
 
     The files have TiKV's table properties. Those of one batch must be ingested together, and its
     default CF file comes first. Batches are written lazily into `folder`, which must not
     be shared, and encrypted with `cipher`. Raise StorageError if writing fails, and CorruptionError
-    if the keys are not in ascending order.
+    if the keys are not in ascending order. With `sums`, each file has its `summary`.
     """
-    piece, number = _SstBatch(folder, 0, ts, cipher), 0
+    piece, number = _SstBatch(folder, 0, ts, cipher, sums), 0
     try:
         for batch in batches:
             rest = batch
@@ -108,7 +114,7 @@ def write_records(
                 if piece.size >= piece_bytes:
                     yield piece.finish()
                     number += 1
-                    piece = _SstBatch(folder, number, ts, cipher)
+                    piece = _SstBatch(folder, number, ts, cipher, sums)
         if piece.size:
             yield piece.finish()
     finally:
@@ -118,8 +124,10 @@ def write_records(
 class _SstBatch:
     """One batch of SST files: a write CF file, and a default CF file if any value needs it."""
 
-    def __init__(self, folder: Path, number: int, ts: int, cipher: Cipher | None) -> None:
-        self._ts = ts
+    def __init__(
+        self, folder: Path, number: int, ts: int, cipher: Cipher | None, sums: bool
+    ) -> None:
+        self._ts, self._sums = ts, sums
         self._values = _FamilyWriter(folder / f"{number:06d}_default.sst", DEFAULT, cipher)
         self._writes = _FamilyWriter(folder / f"{number:06d}_write.sst", WRITE, cipher)
         self.size = 0
@@ -133,6 +141,9 @@ class _SstBatch:
             self.size += self._values.add(concatenated(long_keys), concatenated(long_values))
         records = _write_records(batch, ~(batch.is_deleted | is_long), self._ts)
         self.size += self._writes.add(_without_padding(keys), records)
+        if self._sums:
+            self._values.count(keys, batch.values, is_long)
+            self._writes.count(keys, batch.values, ~(batch.is_deleted | is_long))
 
     def finish(self) -> tuple[RecordFile, ...]:
         return tuple(file for file in (self._values.finish(), self._writes.finish()) if file)
@@ -175,6 +186,8 @@ class _FamilyWriter:
         self._file = RecordFile(path, family, cipher=cipher)
         self._sst: SstWriter | None = None
         self._properties = TikvProperties(has_versions=family == WRITE)
+        self._first = self._last = b""
+        self._totals: Accounting | None = None
 
     def add(self, keys: ByteStrings, values: ByteStrings) -> int:
         """Append at least one record, and return the size of the keys and values."""
@@ -182,7 +195,16 @@ class _FamilyWriter:
             self._sst = SstWriter(self._file.path, _COMPRESSION, cipher=self._file.cipher)
         self._sst.write_columns(keys, values)
         self._properties.add(keys, values)
+        self._first, self._last = self._first or keys[0], keys[len(keys) - 1]
         return int(keys.lengths.sum() + values.lengths.sum())
+
+    def count(self, data_keys: ByteStrings, values: ByteStrings, is_own: Mask) -> None:
+        """Add the pairs that `is_own` marks to the totals. A pair counts where its value is."""
+        self._totals = self._totals or Accounting()
+        if not is_own.all():
+            data_keys, values = data_keys.take(is_own), values.take(is_own)
+        if len(data_keys):
+            self._totals.add_entries(data_keys.trimmed(1, TS_SIZE), values)
 
     def finish(self) -> RecordFile | None:
         if self._sst is None:
@@ -191,7 +213,8 @@ class _FamilyWriter:
         done = self._sst.finish(sync=False)
         append_iv(done.path, done.cipher_iv)
         self._sst = None
-        return self._file
+        summary = (self._first, self._last, self._totals) if self._totals else None
+        return replace(self._file, summary=summary)
 
     def abandon(self) -> None:
         if self._sst is not None:

@@ -10,14 +10,16 @@ rewrites both names of a RENAME. Source: TiCDC's cdc/puller/ddl_puller.go and pk
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Iterator, Sequence
+from itertools import starmap
 
 import msgspec
 from msgspec import Struct
 
 from bkctl.clients.etcd.keys import read_pairs
-from bkctl.clients.etcd.log_task import read_tasks
+from bkctl.clients.etcd.log_task import TaskInfo, read_tasks
 from bkctl.clients.pd import PdClient
 from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.rewrite.rename_rules import TableName
@@ -38,6 +40,12 @@ class LogTask(Struct, frozen=True):
 
     label: str
     keys: KeySet = ALL_TABLES
+    info: TaskInfo = TaskInfo()
+
+    @property
+    def id(self) -> str:
+        """A text that differs from that of every earlier and later task."""
+        return hashlib.sha256(msgspec.json.encode(self.info)).hexdigest()[:16]
 
     @property
     def remedy(self) -> str:
@@ -135,8 +143,8 @@ def describe_bypass(subscriber: Subscriber, what: str) -> str:
 def find_subscribers(pd: PdClient) -> Subscribers:
     """Ask PD for the log backup tasks and changefeeds; raise ClusterError if it does not answer."""
     tasks = [
-        LogTask(f"log backup task {name!a}", KeySet.of(KeyRange(*e) for e in own) or ALL_TABLES)
-        for name, own in read_tasks(pd)
+        LogTask(f"log backup task {e.name!a}", KeySet.of(starmap(KeyRange, own)) or ALL_TABLES, e)
+        for e, own in read_tasks(pd)
     ]
     feeds, has_ticdc = list[Changefeed](), False
     for key, value in read_pairs(pd, b"/tidb/cdc/", _INFOS_PER_REQUEST):

@@ -26,6 +26,7 @@ from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import LOGGED_COPIES, Space
 from bkctl.restore.cluster.workers import Workers, in_jobs
+from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.entry_targets import TargetHasher
 from bkctl.restore.tidb.rewrite_worker import (
@@ -96,11 +97,13 @@ class TableLoader(Struct, frozen=True):
         borders: Sequence[bytes],
         on_loaded: OnLoaded,
         is_loaded: Callable[[PartToLoad, KeyRange], bool],
+        copy_of: Callable[[PartToLoad, KeyRange], RangeCopy | None],
     ) -> None:
         """Load tables' rows and indexes into the cluster, in the key ranges between `borders`.
 
         `parts` must be sorted by their new keys. A range is skipped if `is_loaded` returns True for
         its part and its keys in the backup. `on_loaded` is called after each loaded range.
+        `copy_of` returns the place for a range's files in a log backup.
         """
         into = self.into
         spans = [span for span in _spans(parts, borders) if not is_loaded(*span)]
@@ -114,9 +117,9 @@ class TableLoader(Struct, frozen=True):
             moving, keys = span
             source, name = excerpts.of(keys), moving.chosen.table.name.text
             check = self.verifier.comparison_of(source) if self.verifier else None
-            table_id = moving.created.id
+            table_id, copy = moving.created.id, copy_of(moving, keys)
             return Slice(
-                source, moving.part, name, table_id, check, moving.hasher, moving.is_logged
+                source, moving.part, name, table_id, check, moving.hasher, moving.is_logged, copy
             )
 
         def job_of(some: Sequence[_Span]) -> tuple[bytes, list[Slice]]:

@@ -9,9 +9,16 @@ from msgspec import Struct
 from bkctl.codec.size import format_size
 from bkctl.keys import KeyRange, KeySet
 from bkctl.restore.cluster.ingest_hazards import Hazard, refuse_ingestion
-from bkctl.restore.cluster.subscribers import ALL_TABLES, Subscribers, describe_bypass
+from bkctl.restore.cluster.subscribers import (
+    ALL_TABLES,
+    LogTask,
+    Subscriber,
+    Subscribers,
+    describe_bypass,
+)
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
 from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.log_copies import LogCopies
 from bkctl.restore.tidb.progress import Stage, TableProgress
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
@@ -19,6 +26,7 @@ from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.tablecodec import TablePart
 from bkctl.user_data import private
 from bkctl.verdict.decision import Verdict
+from bkctl.verdict.kinds import Overrule
 from bkctl.verdict.notice import Notify, routine
 
 MOST_BYTES = 4 << 30
@@ -35,14 +43,26 @@ class LoadMethods(Struct, frozen=True):
     records: Mapping[TableName, TableProgress]
     general: Sequence[Hazard]
     """The hazards of ingesting any table: the TiKV release, and subscribers that are unknown."""
+    log: LogCopies
 
-    def choose(self, source: BackedUpTables, verdict: Verdict, tell: Notify) -> None:
+    def choose(
+        self, source: BackedUpTables, verdict: Verdict, tell: Notify, *, is_dry_run: bool
+    ) -> None:
         """Choose between SST ingestion and transactions for each table that is not loaded yet.
 
-        A table gets transactions if its ingestion has a hazard. If those are overruled, only the
-        smallest tables do, up to `MOST_BYTES` in total, and those whose rename a changefeed could
-        not follow. Raise UsageError if a table must be ingested despite a hazard.
+        A table gets transactions if its ingestion has a hazard. A log backup task is none if its
+        storage gets the files. If the hazards are overruled, only the smallest tables get
+        transactions, up to `MOST_BYTES` in total, and those whose rename a changefeed could not
+        follow. Raise UsageError if a table must be ingested despite a hazard.
         """
+        new = [e for e in self.tables.with_rows if self.records[e.new_name].stage is Stage.NEW]
+        is_wanted = any(
+            all(e.kind is Overrule.LOG_TASK or verdict.allows(e.kind) for e in self._hazards(each))
+            for each in new
+        )
+        self.log.find(self.subscribers.tasks, tell, is_wanted=is_wanted, is_dry_run=is_dry_run)
+        for each in new:
+            self.records[each.new_name].log_task = self.log.task_id
         if not (self.subscribers.tasks or self.subscribers.feeds or self.general):
             return
         sizes, counted, total = source.file_sizes(), set[str](), 0
@@ -62,6 +82,9 @@ class LoadMethods(Struct, frozen=True):
             if total > MOST_BYTES and record.stage < Stage.LOADED and not record.is_in_place:
                 record.is_logged &= any(not verdict.allows(one.kind) for one in hazards)
                 slow += hazards if record.is_logged else ()
+        for record in self.records.values():
+            if record.is_logged:
+                record.log_task = ""
         self._check_ingested(verdict)
         if slow:
             options = " ".join(dict.fromkeys(f"--overrule {each.kind.value}" for each in slow))
@@ -91,7 +114,12 @@ class LoadMethods(Struct, frozen=True):
             record.is_logged = bool(self._hazards(each)) and not is_unsafe
 
     def _hazards(self, each: ChosenTable) -> list[Hazard]:
-        return [*map(Hazard.of, self.subscribers.of_new_table(each.new_name)), *self.general]
+        return [*map(Hazard.of, self._missing(each)), *self.general]
+
+    def _missing(self, each: ChosenTable) -> list[Subscriber]:
+        """Return the subscribers that would not get a table's ingested rows."""
+        found, own = self.subscribers.of_new_table(each.new_name), self.records[each.new_name]
+        return [e for e in found if not (isinstance(e, LogTask) and e.id == own.log_task)]
 
     def _check_ingested(self, verdict: Verdict) -> None:
         """Raise UsageError unless the hazards of each table that is ingested are overruled."""
@@ -152,7 +180,7 @@ class LoadMethods(Struct, frozen=True):
         rows = (TablePart(own) for table in same for own in physical_ids(table))
         old = KeySet.of(KeyRange(each.prefix, each.end) for each in rows)
         return any(ALL_TABLES - e.keys and e.keys & old for e in self.subscribers.tasks) or any(
-            self.subscribers.of_new_table(each.new_name)
+            self._missing(each)
             for each in self.tables.remaining
             if each.has_rows
             and not (each.table.temp_table_type or self.records[each.new_name].is_logged)
@@ -168,8 +196,8 @@ class LoadMethods(Struct, frozen=True):
                     f"{task.label} has a filter, so it observes no table that is created later. To "
                     f"log {_names(tables)}, start a new task afterwards, and take a full backup"
                 )
-            elif ingested:
-                yield describe_bypass(task, f"the rows of {_names(ingested)}")
+            elif missed := [each for each in ingested if task in self._missing(each)]:
+                yield describe_bypass(task, f"the rows of {_names(missed)}")
         for feed in self.subscribers.feeds:
             if own := [each for each in ingested if feed.takes(each.new_name)]:
                 yield describe_bypass(feed, f"the rows of {_names(own)}")
@@ -179,6 +207,11 @@ class LoadMethods(Struct, frozen=True):
         if not self.records[each.new_name].is_logged:
             return ()
         return tuple(one.label for one in self._hazards(each))
+
+    def copied_to(self, each: ChosenTable) -> str:
+        """Return the log backup task whose storage gets a table's ingested files, or ""."""
+        own = self.records[each.new_name].log_task
+        return next((task.label for task in self.subscribers.tasks if task.id == own), "")
 
 
 def _names(tables: list[ChosenTable]) -> str:

@@ -11,6 +11,7 @@ from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import SpaceEstimate
 from bkctl.restore.plan import RestorePlan
+from bkctl.storage.spec import StorageSpec
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
 from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Message
@@ -53,6 +54,7 @@ class TablesRequest(Struct, frozen=True):
     - `renames`: any new table names.
     - `empty_indexes`: the table and index IDs of indexes whose entries the backup does not have.
     - `on_flashbacks`: is told first which selected tables TiDB itself can still bring back.
+    - `log`: the log backup that the user has named, which may be that of the cluster's task.
     """
 
     into: ClusterRequest
@@ -60,6 +62,7 @@ class TablesRequest(Struct, frozen=True):
     renames: Renames
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
     on_flashbacks: Callable[[Flashbacks], None] | None = None
+    log: StorageSpec | None = None
 
 
 class RestoredTable(Struct, frozen=True):
@@ -74,6 +77,7 @@ class RestoredTable(Struct, frozen=True):
     - `left_out`: the reason why the table is not restored at all.
     - `written_for`: the subscribers, or the TiKV release, for which it is written as transactions.
     - `enable_ttl`: the statement that turns its TTL on, if the restore has left that off.
+    - `copied_to`: the log backup task whose storage gets its ingested files.
     """
 
     old_name: str
@@ -87,6 +91,7 @@ class RestoredTable(Struct, frozen=True):
     left_out: str = ""
     written_for: tuple[str, ...] = ()
     enable_ttl: str = ""
+    copied_to: str = ""
 
 
 class Orphans(Struct, frozen=True):

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
+from bkctl.restore.into_log.record import RecordId
 from bkctl.restore.tidb.entry_targets import TargetSums
 from bkctl.restore.tidb.load import slice_starts
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
@@ -61,6 +62,8 @@ class TableProgress(Struct, omit_defaults=True):
     - `notes`, `is_exact`: its notes from `NewTables`, and whether its unique indexes are unique.
     - `is_logged`: whether it is written as transactions, and not ingested.
     - `is_in_place`: whether it is loaded under its final name.
+    - `log_task`: the `id` of the log backup task whose storage gets its ingested files, or "".
+    - `is_in_log`: whether a finished record in that storage lists them.
     """
 
     stage: Stage = Stage.NEW
@@ -79,6 +82,8 @@ class TableProgress(Struct, omit_defaults=True):
     is_exact: bool = True
     is_logged: bool = False
     is_in_place: bool = False
+    log_task: str = ""
+    is_in_log: bool = False
 
     def keep_notes(self, notes: Iterable[Message]) -> None:
         """Record a table's notes for a later run, without the marks of user data."""
@@ -113,6 +118,7 @@ class Progress(Struct):
     - `tables`: one entry for each chosen table, in their order.
     - `databases`: for each database that the restore creates, the position of one of its tables.
     - `has_json_digests`: false if a release before 0.24.0 began the restore.
+    - `log_record`, `log_task`: its unfinished record in a log, and the `id` of that log's task.
     """
 
     stamp: int
@@ -120,6 +126,8 @@ class Progress(Struct):
     tables: list[TableProgress]
     databases: list[int] = field(default_factory=list)
     has_json_digests: bool = False
+    log_record: RecordId | None = None
+    log_task: str = ""
 
     @property
     def digest(self) -> Digest:

@@ -21,9 +21,11 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE, encode_ts
 from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.restore.cluster.checkpoint import Checkpoint
+from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.tidb.complete_tables import changing_indexes
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.load import PartToLoad, TableLoader
+from bkctl.restore.tidb.log_copies import LogCopies
 from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.progress import (
     Digest,
@@ -63,6 +65,7 @@ def load_remaining(
     tables: Sequence[UnloadedTable],
     borders: Sequence[bytes],
     checkpoint: Checkpoint[Progress],
+    log: LogCopies,
 ) -> None:
     """Load the remaining key ranges of `tables`, and checkpoint the tables as LOADED.
 
@@ -85,13 +88,17 @@ def load_remaining(
         record, slicing = loading[moving.created.id]
         return slicing.number(keys.start_key) in record.slices
 
+    def copy_of(moving: PartToLoad, keys: KeyRange) -> RangeCopy | None:
+        record, slicing = loading[moving.created.id]
+        return log.copy_of(record, slicing.number(keys.start_key))
+
     def on_loaded(job: Slice, totals: SliceTotals) -> None:
         (record, slicing), now = loading[job.table_id], loader.stores.pd.tso()
         with checkpoint.changing():
             record.add_slice(slicing.number(job.source.keys.start_key), job, totals, now)
 
     parts.sort(key=lambda moving: moving.part.new.prefix)
-    loader.load(parts, borders, on_loaded, is_loaded)
+    loader.load(parts, borders, on_loaded, is_loaded, copy_of)
     with checkpoint.changing():
         for each in tables:
             _plan_rebuild_of_wrong_indexes(each)

@@ -12,6 +12,7 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
+from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.tidb.entry_targets import TargetHasher, TargetSums
 from bkctl.restore.tidb.insert import insert
 from bkctl.restore.tidb.verify import Comparison, Outcome
@@ -31,6 +32,7 @@ class Slice(Struct, frozen=True):
     - `comparison`: if the restore is verified, the check of this range.
     - `hasher`: set for a global index and for the rows of its table, which are compared.
     - `is_logged`: whether it is written in transactions, and not ingested.
+    - `copy`: the place for its files in the storage of a log backup task, if they are needed there.
 
     It has no partition definitions, because there can be thousands.
     """
@@ -42,6 +44,7 @@ class Slice(Struct, frozen=True):
     comparison: Comparison | None = None
     hasher: TargetHasher | None = None
     is_logged: bool = False
+    copy: RangeCopy | None = None
 
 
 class SliceTotals(Struct, frozen=True):
@@ -91,5 +94,10 @@ def _write(host: HostContext, job: Slice, batches: Iterable[PairBatch]) -> None:
         return
     # The commit timestamp is taken late, because a backup of the target cluster between that
     # timestamp and the ingestion would miss the records.
-    for files in write_records(batches, loader.stores.pd.tso(), host.folder, cipher=loader.cipher):
+    ts, copy, entries = loader.stores.pd.tso(), job.copy, []
+    for files in write_records(batches, ts, host.folder, cipher=loader.cipher, sums=bool(copy)):
+        if copy is not None:
+            entries += copy.add(files, ts)
         loader.load_all(files)
+    if copy is not None:
+        copy.finish(entries)

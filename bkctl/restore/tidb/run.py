@@ -51,6 +51,7 @@ from bkctl.restore.tidb.create_tables import NewTables, folded, has_other_tables
 from bkctl.restore.tidb.flashback import find_flashbacks
 from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
+from bkctl.restore.tidb.log_copies import LogCopies
 from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
 from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.privileges import check_grants
@@ -191,7 +192,10 @@ class _TableRestore:
     def _new_progress(self) -> Progress:
         records = [TableProgress() for _ in self._source.chosen]
         stamp = self._pd.tso() >> 18
-        return Progress(stamp, self._request.into.region_size, records, has_json_digests=True)
+        new = Progress(stamp, self._request.into.region_size, records, has_json_digests=True)
+        if old := self._checkpoint.state:  # br deletes only the files of finished records.
+            new.log_record, new.log_task = old.log_record, old.log_task
+        return new
 
     def _use(self, progress: Progress) -> None:
         chosen = self._source.chosen
@@ -199,11 +203,12 @@ class _TableRestore:
         self._records = dict(zip((e.new_name for e in chosen), progress.tables, strict=True))
         self._tables = NewTables(self._sql, chosen, progress.stamp)
         self._tables.in_place = {name for name, e in self._records.items() if e.is_in_place}
+        self._log = LogCopies(self._request, self._stores, progress, self._records)
 
     def _find_subscribers(self) -> None:
         found = find_subscribers(self._pd)
         general = *find_unlisted(self._request.into, found), *find_ingest_bug(self._pd)
-        self._methods = LoadMethods(found, self._tables, self._records, general)
+        self._methods = LoadMethods(found, self._tables, self._records, general, self._log)
 
     @cached_property
     def _borders(self) -> list[bytes]:
@@ -251,13 +256,15 @@ class _TableRestore:
         into = self._request.into
         self.check_definitions()
         self._find_subscribers()
-        self._methods.choose(self._source, into.what.verdict, self._caution)
+        self._methods.choose(
+            self._source, into.what.verdict, self._caution, is_dry_run=self._is_dry_run
+        )
         self._check_any_remains()
         self._check_space()
         for message in (*self._methods.early_warnings(), *self._methods.gap_warnings()):
             self._warn(message)
         self._route, self._hosts = choose_route(
-            into, self._plan, self._stores, LAYOUT, self._fence, self._warn
+            into, self._plan, self._stores, LAYOUT, self._fence, self._warn, self._log.keep_hosts
         )
 
     def _check_space(self) -> None:
@@ -384,7 +391,9 @@ class _TableRestore:
             loader = TableLoader(
                 into, self._plan, self._stores, workers, self._warn, advance, self._space, verifier
             )
-            load_remaining(loader, self._unloaded, self._borders, self._checkpoint)
+            self._log.begin(created, self._checkpoint)
+            load_remaining(loader, self._unloaded, self._borders, self._checkpoint, self._log)
+            self._log.finish(created, self._checkpoint)
             if verifier is not None:
                 self._warn(routine(f"the tables are loaded; {VERIFYING}"))
                 verifier.run(workers, self._borders, advance)
@@ -705,6 +714,7 @@ class _TableRestore:
                     left_out,
                     () if left_out else self._methods.written_for(each),
                     private(set_ttl(quoted(*name), is_on=True)) if needs_ttl else "",
+                    "" if left_out else self._methods.copied_to(each),
                 )
             )
             if not self._records[name].is_exact:

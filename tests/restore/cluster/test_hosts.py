@@ -33,6 +33,8 @@ from examples.make_store import END_TS, MID_TS, row_key
 from tests.maintain.merge.chains import take_chain
 from tests.remote.topology.host_jobs import exit_agent
 from tests.restore.into_cluster import Archive, restore
+from tests.restore.tidb.test_log_copies import Log
+from tests.restore.tidb.test_subscribers import Site
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
@@ -231,6 +233,16 @@ def test_tables_are_rewritten_on_the_hosts(made, on_hosts, tmp_path):
         assert [each["rows"] for each in done.document["tables"]] == [len(HANDLES)]
         expected = expected_orders(tidb.tables["shop", "orders"]["id"])
         assert rows_of(cluster.contents()) == before | expected
+
+
+@pytest.mark.thorough
+def test_the_hosts_copy_their_files_into_the_tasks_log(made, on_hosts, tmp_path):
+    with in_use(made, tmp_path) as parts:
+        site = Site(made, *parts)
+        site.cluster.state.version = "8.5.8"
+        task_log = Log(site, tmp_path / "log")
+        task_log.assert_has_orders(done := site.restore(*on_hosts))
+        assert done.document["through"] == "hosts"
 
 
 @pytest.mark.thorough

@@ -28,6 +28,8 @@ from bkctl.codec.proto.import_service_pb2 import (
     UploadResponse,
 )
 from bkctl.codec.proto.import_service_pb2_grpc import ImportSSTServicer
+from bkctl.sst.format.file_reader import FileReader
+from bkctl.sst.read.reader import SstReader
 from tests.support.fake_cluster.api import V1, V1TTL
 from tests.support.fake_cluster.calls import LATE, Calls, Failed
 from tests.support.fake_cluster.data import FileFacts
@@ -77,7 +79,13 @@ class ImportService(ImportSSTServicer):
         return self._calls.answer("Upload", first.meta.region_id, context, work, _fail)
 
     def Download(self, request: DownloadRequest, context: grpc.ServicerContext) -> DownloadResponse:
-        """Return an error, like a store that cannot reach the backup's storage."""
+        """Read a local file of which the request selects no key. Other requests get an error."""
+        path = Path(request.storage_backend.local.path, request.name)
+        if request.storage_backend.HasField("local") and path.is_file():
+            with FileReader(path) as file:
+                keys = (key[1:] for key, _ in SstReader(file, request.name).entries(None))
+                if not any(request.sst.range.start <= key <= request.sst.range.end for key in keys):
+                    return DownloadResponse(is_empty=True)
         message = f"Cannot read {request.name}: no such storage"
         return DownloadResponse(error=DownloadError(message=message))
 

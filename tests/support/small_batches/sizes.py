@@ -88,6 +88,7 @@ repository.read.value_cursor _BATCHES_BEFORE_SEEK
 restore.cluster.changed_sums _MOST_CHANGED_BYTES:1024
 restore.cluster.mvcc_sst_writer PIECE_BYTES:4096
 restore.directory.manifest _PIECE:64
+restore.into_log.record _LISTS_AT_A_TIME
 restore.sst_check_and_build _FILES_AT_ONCE _JOB_BYTES:1024
 restore.tidb.copy_statistics _STATEMENT_BYTES:64
 restore.tidb.file_audit _BATCH_BYTES:256
@@ -176,6 +177,7 @@ regions.json_stream _ENCODING_BYTES
 repository.backup_dir.directory _SCHEMA_HEAD_BYTES
 repository.backup_dir.report_file _END_BYTES
 repository.catalog.cache _MIN_METADATA_BYTES _TAIL_BYTES
+restore.into_log.task_storage _MOST_META_BYTES
 restore.tidb.complete_tables MOST_ANALYZED_BYTES
 restore.tidb.put_back _BATCH_ROWS
 restore.tidb.load_methods MOST_BYTES

@@ -1,0 +1,147 @@
+"""Keeps a log backup task complete although `restore --tidb` ingests its tables.
+
+The record in the log is finished as soon as the tables are loaded. Whatever TiDB does to them later
+is logged as usual, also if they fail a check. A finished record never changes, because the log may
+have been read since; a table that is loaded again after that gets a new record.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from bkctl.clients.release import oldest_version
+from bkctl.clients.tikv import StoreClient
+from bkctl.restore.cluster.checkpoint import Checkpoint
+from bkctl.restore.cluster.subscribers import ALL_TABLES, LogTask
+from bkctl.restore.into_log.record import LogRecord, RangeCopy, RecordId
+from bkctl.restore.into_log.task_storage import TaskStorageFinder, check_writable
+from bkctl.restore.tidb.backed_up_tables import physical_ids
+from bkctl.restore.tidb.model import TablesRequest
+from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
+from bkctl.storage.spec import StorageSpec
+from bkctl.tidb.rewrite.rename_rules import TableName
+from bkctl.tidb.schema.table_info import Table
+from bkctl.verdict.notice import Notify, routine
+
+if TYPE_CHECKING:
+    from bkctl.remote.dask.host_pool import HostPool
+
+# br knows the record since 8.5.5, but the releases up to 8.5.7 cannot safely ingest.
+_FIRST_VERSION = 8, 5, 8
+
+
+class LogCopies:
+    """Copies the ingested files of one restore into the log of the cluster's task.
+
+    `spec` is the task's storage once `find` has proved it, and `task_id` is then the task's `id`.
+    """
+
+    def __init__(
+        self,
+        request: TablesRequest,
+        stores: StoreClient,
+        progress: Progress,
+        records: Mapping[TableName, TableProgress],
+    ) -> None:
+        self._request, self._stores = request, stores
+        self._progress, self._records = progress, records
+        self.spec: StorageSpec | None = None
+        self.task_id, self._may_write = "", False
+        self._record: LogRecord | None = None
+
+    def find(
+        self, tasks: Sequence[LogTask], tell: Notify, *, is_wanted: bool, is_dry_run: bool
+    ) -> None:
+        """Find the log, if a new table `is_wanted` there or an earlier run has begun a record.
+
+        The unrecorded files of an earlier run no longer count if that log cannot be used.
+        """
+        progress = self._progress
+        if tasks and (is_wanted or progress.log_record):
+            self._find(tasks, tell, is_dry_run=is_dry_run)
+        finished = None
+        if self.spec is not None and progress.log_record and progress.log_task == self.task_id:
+            finished = LogRecord(self.spec, progress.log_record).finished_ids()
+            if finished is None:
+                return
+        self._settle(finished or set())
+
+    def _find(self, tasks: Sequence[LogTask], tell: Notify, *, is_dry_run: bool) -> None:
+        what, task, begun = self._request.into.what, tasks[0], self._progress.log_record
+        version = oldest_version(self._stores.pd.stores())
+        if version is None or version < _FIRST_VERSION or len(tasks) > 1 or ALL_TABLES - task.keys:
+            return
+        found: StorageSpec | str
+        if task.info.is_encrypted:
+            found = "the log is encrypted"
+        elif what.backup.cipher is not None or what.backup.storage.has_key:
+            found = "the backup is encrypted"
+        else:
+            named = self._request.log, what.backup.storage if what.backup.storage.bucket else None
+            known, owner = [*filter(None, named)], str(begun.uuid) if begun else ""
+            found = TaskStorageFinder(
+                self._stores, task.info, known, owner, what.fetching.work_dir, is_dry_run
+            ).find()
+        if isinstance(found, str):
+            tell(routine(f"ingested files cannot be copied to {task.label}, because {found}"))
+        else:
+            self.spec, self.task_id, self._may_write = found, task.id, not is_dry_run
+
+    def keep_hosts(self, pool: HostPool) -> str:
+        """Drop the hosts that cannot write to the log, and return the reason if none is left."""
+        return pool.keep(check_writable, self.spec) if self.spec and self._may_write else ""
+
+    def _settle(self, recorded: set[int]) -> None:
+        """Note that the open record has ended with the table IDs `recorded`."""
+        for each in self._pending.values():
+            each.is_in_log = each.id in recorded
+            each.log_task = each.log_task if each.is_in_log else ""
+        self._progress.log_record, self._progress.log_task, self._record = None, "", None
+
+    @property
+    def _pending(self) -> dict[TableName, TableProgress]:
+        return {name: e for name, e in self._records.items() if e.log_task and not e.is_in_log}
+
+    def begin(self, created: Mapping[TableName, Table], checkpoint: Checkpoint[Progress]) -> None:
+        """Write the unfinished record for the `created` tables, before any of them is loaded."""
+        progress, pd = self._progress, self._stores.pd
+        tables = [created[name] for name in self._pending if name in created]
+        if self.spec is None or not (tables or progress.log_record):
+            return
+        if progress.log_record is None:
+            progress.log_record, progress.log_task = RecordId(pd.tso(), uuid.uuid4()), self.task_id
+            checkpoint.save()
+        self._record = LogRecord(self.spec, progress.log_record)
+        self._record.begin((id for each in tables for id in physical_ids(each)), pd.wait)
+
+    def copy_of(self, table: TableProgress, number: int) -> RangeCopy | None:
+        """Return the place in the log for a table's key range `number`, if it needs one."""
+        if self._record is None or not table.log_task or table.is_in_log:
+            return None
+        return self._record.copy_of(_label(table, number))
+
+    def finish(self, created: Mapping[TableName, Table], checkpoint: Checkpoint[Progress]) -> None:
+        """Finish the record, once the tables are loaded."""
+        if (record := self._record) is None:
+            return
+        pending = self._pending.items()
+        loaded = [(created[n], e) for n, e in pending if n in created and e.stage >= Stage.LOADED]
+        recorded = set[int]()
+        if record.is_stored():  # The task can have been stopped, and its storage moved away.
+            tables = ((physical_ids(table), _labels(own)) for table, own in loaded)
+            work_dir = self._request.into.what.fetching.work_dir
+            recorded = record.finish(tables, self._stores.pd.tso, work_dir)
+        self._settle(recorded)
+        checkpoint.save()
+        record.remove_lists(label for _, own in loaded for label in _labels(own))
+
+
+def _label(table: TableProgress, number: int) -> str:
+    return f"{table.id}_{table.slicing}_{number}"
+
+
+def _labels(table: TableProgress) -> Iterator[str]:
+    for start, end in table.slices.within(0, max(table.slices.bounds, default=0)):
+        yield from (_label(table, number) for number in range(start, end))

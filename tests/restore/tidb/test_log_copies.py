@@ -1,0 +1,261 @@
+"""`restore --tidb` ingests beside a log backup task only if the task's storage gets the files."""
+
+import hashlib
+import json
+import shutil
+import stat
+
+import pytest
+from fastcrc import crc64
+
+from bkctl.clients.etcd.log_task import TaskInfo
+from bkctl.clients.pd import PdClient
+from bkctl.codec.crc64 import crc64 as pair_crc
+from bkctl.codec.proto.backup_pb2 import BackupMeta
+from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs, Migration
+from bkctl.codec.proto.log_task_pb2 import StreamBackupTaskInfo
+from bkctl.errors import ClusterError, StorageError
+from bkctl.restore.into_log import migrations
+from bkctl.restore.into_log.task_storage import TaskStorageFinder
+from bkctl.restore.tidb import log_copies
+from bkctl.storage.br_folder import BrFolder
+from bkctl.storage.url import parse_storage
+from tests.restore.tidb.test_subscribers import site
+from tests.support.fake_cluster import importing
+from tests.support.restore.subscribers import LOG, feed
+from tests.support.restore.tables import expected_orders, made
+
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
+__all__ = ["made", "site"]
+
+INFO, LABEL = b"/tidb/br-stream/info/pitr", "log backup task 'pitr'"
+
+
+class Log:
+    def __init__(self, site, folder):
+        self.site, self.folder = site, folder
+        with PdClient(site.cluster.pd_address) as pd:
+            meta = BackupMeta(cluster_id=pd.cluster_id, start_version=5)
+        (folder / "v1/global_checkpoint").mkdir(parents=True)
+        (folder / "backupmeta").write_bytes(meta.SerializeToString())
+        (folder / "v1/global_checkpoint/1.ts").write_bytes((9).to_bytes(8, "little"))
+        self.start()
+
+    def start(self, *, start_ts=5, checkpoint=9, **fields):
+        storage = {"local": {"path": str(self.folder)}}
+        info = StreamBackupTaskInfo(storage=storage, start_ts=start_ts, **fields)
+        self.site.cluster.placement.etcd = LOG | {
+            INFO: info.SerializeToString(),
+            b"/tidb/br-stream/storage-checkpoint/pitr/1": checkpoint.to_bytes(8),
+        }
+
+    def files(self):
+        return {str(e.relative_to(self.folder)) for e in self.folder.rglob("*") if e.is_file()}
+
+    def records(self):
+        """Return the records as br finds them, which fails at any other file or a missing one."""
+        found = []
+        for number, file in enumerate(sorted(self.folder.glob("v1/migrations/*")), 1):
+            (path,) = Migration.FromString(file.read_bytes()).ingested_sst_paths
+            assert file.name == f"{number:08}_{crc64.go_iso(path.encode()):016X}.mgrt"
+            found.append(IngestedSSTs.FromString((self.folder / path).read_bytes()))
+        assert len({each.backup_uuid for each in found}) == len(found)
+        return found
+
+    def assert_has_orders(self, done):
+        self.site.assert_exact(done)
+        assert done.document["tables"][0]["copied_to"] == LABEL
+        record, table_id = self.records()[-1], self.site.tidb.tables["shop", "orders"]["id"]
+        assert (record.finished, [e.upstream for e in record.rewritten_tables]) == (
+            True,
+            [table_id],
+        )
+        pairs, checksum = expected_orders(table_id), 0
+        for key, value in pairs.items():
+            assert (
+                sum(e.cf == "write" and e.start_key <= key < e.end_key for e in record.files) == 1
+            )
+            checksum ^= pair_crc(key + value)
+        for each in record.files:
+            content = (self.folder / each.name).read_bytes()
+            assert (len(content), hashlib.sha256(content).digest()) == (each.size, each.sha256)
+            assert each.name.startswith(record.files_prefix_hint)
+            assert each.name.endswith(f"_{each.cf}.sst")
+            assert each.end_version < record.as_if_ts
+            checksum ^= each.crc64xor
+        assert (checksum, sum(each.total_kvs for each in record.files)) == (0, len(pairs))
+        assert [name for name in self.files() if "LOCK" in name or "probe" in name] == []
+
+
+@pytest.fixture(autouse=True)
+def not_detached(monkeypatch):
+    monkeypatch.setattr(migrations, "call_detached", lambda _, function: function())
+
+
+@pytest.fixture
+def log(site, tmp_path):
+    site.cluster.state.version = "8.5.8"
+    return Log(site, tmp_path / "log")
+
+
+def fail(*given):
+    raise ClusterError("interrupted")
+
+
+def test_the_log_gets_the_files_before_the_table_gets_its_name(site, log):
+    before, seen = log.files(), []
+    assert site.restore("--dry-run").document["tables"][0]["copied_to"] == LABEL
+    assert log.files() == before
+    site.after("RENAME", lambda: seen.extend(log.records()))
+    log.assert_has_orders(done := site.restore())
+    assert (seen, bool(site.ingested), "warning" in done.stderr) == (log.records(), True, False)
+    new = [log.folder / name for name in log.files() - before]
+    assert len(new) == len(seen[0].files) + 2
+    modes = {stat.S_IMODE(each.stat().st_mode) for file in new for each in (file, file.parent)}
+    assert modes == {0o644, 0o777}
+
+
+def _unshared(log, monkeypatch):
+    monkeypatch.setattr(importing, "Path", lambda _, name: log.folder.parent / "other-disk" / name)
+
+
+def _of_other_cluster(log, _):
+    meta = BackupMeta(cluster_id=1, start_version=5)
+    (log.folder / "backupmeta").write_bytes(meta.SerializeToString())
+
+
+@pytest.mark.parametrize(
+    ("prepare", "reason"),
+    [
+        (_unshared, "does not see a new file"),
+        (_of_other_cluster, "not the task's log"),
+        (lambda log, _: log.start(checkpoint=10), "it is a copy"),
+        (lambda log, _: log.start(security_config={"master_key_config": {}}), "is encrypted"),
+        (lambda log, _: (log.folder / "v1/LOCK.WRIT").touch(), "locked by v1/LOCK.WRIT"),
+        (lambda log, _: shutil.rmtree(log.folder), "no such object"),
+        (lambda log, _: log.site.cluster.placement.etcd.update(feed()), ""),
+        (lambda log, _: setattr(log.site.cluster.state, "version", "8.5.2"), ""),
+    ],
+)
+def test_without_a_proof_the_table_is_written_as_transactions(
+    site, log, monkeypatch, prepare, reason
+):
+    prepare(log, monkeypatch)
+    before = log.files()
+    site.assert_exact(done := site.restore())
+    assert (site.ingested, log.files(), reason in done.stderr) == ([], before, True)
+    assert done.document["tables"][0]["copied_to"] == ""
+
+
+@pytest.mark.parametrize("number", range(3, 16))
+def test_a_restore_is_resumed_after_a_kill_at_any_write(site, log, monkeypatch, number):
+    store, names = BrFolder._store, []
+
+    def store_until_killed(storage, name, fill):
+        if len(names) <= number:
+            store(storage, name, fill)
+            names.append(name)
+        if len(names) > number:
+            patch.setattr(BrFolder, "delete_all", fail)
+            fail()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(BrFolder, "_store", store_until_killed)
+        assert site.restore().code == 1
+    assert not any(each.finished for each in log.records())
+    log.assert_has_orders(site.restore("--resume"))
+    assert len(log.records()) == len([*log.folder.glob("v1/ext_backups/*")]) == 1
+
+
+def drop_temporary_table(site):
+    (name,) = (each for each in site.tidb.tables if "_restoring_" in each[1])
+    site.tidb.answer("DROP TABLE `{}`.`{}`".format(*name))
+
+
+@pytest.mark.parametrize("is_noted", [True, False])
+def test_a_finished_record_never_changes(site, log, monkeypatch, is_noted):
+    with monkeypatch.context() as patch:
+        if is_noted:
+            patch.setattr(log_copies.LogRecord, "remove_lists", fail)
+        else:
+            finish = log_copies.LogRecord.finish
+            patch.setattr(log_copies.LogRecord, "finish", lambda *given: fail(finish(*given)))
+        assert site.restore().code == 1
+    records = log.records()
+    log.assert_has_orders(site.restore("--resume"))
+    assert log.records() == records
+
+
+def test_a_table_that_is_loaded_again_gets_a_new_record(site, log, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(log_copies.LogRecord, "remove_lists", fail)
+        assert site.restore().code == 1
+    (first,) = log.records()
+    drop_temporary_table(site)
+    assert site.restore("--resume").code == 0
+    kept, second = log.records()
+    assert (kept, second.finished, len(second.files)) == (first, True, len(first.files))
+    assert second.rewritten_tables[0].upstream == site.tidb.tables["shop", "orders"]["id"]
+
+
+def test_a_table_whose_files_the_log_has_lost_needs_attention(site, log, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(log_copies.LogRecord, "finish", fail)
+        assert site.restore().code == 1
+    next(log.folder.rglob("*_write.sst")).unlink()
+    done = site.restore("--resume")
+    assert (done.code, "take a full backup" in done.stderr) == (8, True)
+    (record,) = log.records()
+    assert (record.finished, [*record.files], [*record.rewritten_tables]) == (True, [], [])
+
+
+def test_a_task_that_is_replaced_during_the_restore_needs_attention(site, log):
+    site.after("CREATE TABLE", lambda: log.start(start_ts=7))
+    done = site.restore()
+    assert (done.code, "take a full backup" in done.stderr) == (8, True)
+
+
+def test_a_task_that_is_stopped_during_the_restore_misses_nothing(site, log):
+    site.after("CREATE TABLE", site.cluster.placement.etcd.clear)
+    site.assert_exact(site.restore())
+    assert log.records()[0].finished
+
+
+def test_the_locks_of_others_are_awaited_and_never_removed(tmp_path, monkeypatch):
+    spec = parse_storage(str(tmp_path))
+    storage, waits = migrations.open_log(spec), []
+    meta = {"locked_at": "2001-01-01T00:00:00Z", "locker_host": "a", "locker_pid": 1, "txn_id": ""}
+    meta |= {"owner_id": "br", "lock_type": "migration-append", "hint": "AppendMigration"}
+    for name in ("v1/LOCK.READ.1", "v1/APPEND_LOCK.WRIT"):
+        storage.write(name, json.dumps(meta).encode())
+    storage.write("v1/LOCK.READ.2", json.dumps(meta | {"hint": migrations._HINT}).encode())
+    storage.write("v1/migrations/00000041_0.mgrt", b"")
+    with monkeypatch.context() as patch:
+        patch.setattr(migrations, "_PATIENCE_SECONDS", -1)
+        with pytest.raises(StorageError, match=r"locked by v1/APPEND_LOCK\.WRIT"):
+            migrations.name_restore(spec, "a", "me", waits.append)
+    for _ in range(2):
+        migrations.name_restore(spec, "a", "me", lambda _: storage.delete("v1/APPEND_LOCK.WRIT"))
+    assert [each.name[:22] for each in storage.list()] == [
+        "v1/LOCK.READ.1",
+        "v1/migrations/00000041",
+        "v1/migrations/00000042",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("named", "expected"),
+    [
+        (
+            "s3://backups/a?endpoint=http://main/&access-key=k&retain=1d",
+            ["s3://logs/pitr?access-key=k&endpoint=http://main/&sse=AES256"],
+        ),
+        ("s3://logs/pitr?endpoint=http://replica", []),
+        ("gcs://logs/pitr?endpoint=http://main", []),
+    ],
+)
+def test_a_bucket_is_reached_only_as_the_user_has_said(named, expected):
+    settings = {"endpoint": "http://main", "bucket": "logs", "prefix": "pitr/", "sse": "AES256"}
+    task = TaskInfo("pitr", 5, "s3", tuple(settings.items()))
+    finder = TaskStorageFinder(None, task, [parse_storage(named)], "", None, is_dry_run=True)
+    assert [*finder._candidates()] == [*map(parse_storage, expected)]
