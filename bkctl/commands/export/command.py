@@ -72,7 +72,8 @@ With both --storage and --topology on the command line, the cluster's hosts read
 write the files, if they can reach the storage. TiKV need not be running there.
 
 With --log, a br log backup is applied to the backup chain, up to exactly --at TS or by default to
-the log's checkpoint (docs/point-in-time.md).
+the log's checkpoint (docs/point-in-time.md). --before-drop selects the last moment before the
+newest DROP or TRUNCATE of the tables in --filter.
 
 Keys that belong to no table (TiKV without TiDB, or RawKV data) are exported as the table tikv.pairs
 with the key, value, commit time and expiry time. --to must be empty; the export is complete once it

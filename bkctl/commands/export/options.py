@@ -22,6 +22,7 @@ from bkctl.commands.framework.declare import (
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.before_drop import BeforeDrop
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.fill import FillFrom
 from bkctl.commands.options.log_backup import LogOptions
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest
 
 _BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
-_CHAIN_OPTIONS = frozenset({*LogOptions.__struct_fields__, "fill_from"})
+_CHAIN_OPTIONS = frozenset({*LogOptions.__struct_fields__, "fill_from", "before_drop"})
 _STORE_ONLY_OPTIONS = frozenset(
     {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
     | {"master_key", "data_key", "pd", "compare_replicas"}
@@ -181,7 +182,8 @@ Pd = Annotated[
         help=(
             "PD address, for an export from the stores of a running cluster. It is used to get "
             "the current timestamp and to resolve transaction locks. Default: from --topology. "
-            "With --log, the cluster shows which rows the log does not have."
+            "With --log, the cluster shows which rows the log does not have. With "
+            "--before-drop, it knows the newest statements."
         ),
     ),
     Printed(mask_logins),
@@ -239,6 +241,7 @@ class ExportOptions(OptionGroup, frozen=True):
     pd: Pd = None
     tls: TlsOptions = TlsOptions()
     at: At = None
+    before_drop: BeforeDrop = False
     log_backup: LogOptions = LogOptions()
     files: Files = Files()
     tables: Filter = None
@@ -329,7 +332,7 @@ def check_source_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
     unread = _BACKUP_ONLY_OPTIONS | _CHAIN_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
     if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
         unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
-    if ctx.params.get("log_url") is not None:
+    if ctx.params.get("log_url") is not None or ctx.params.get("before_drop"):
         unread -= {"pd"}
     for parameter in ctx.command.params:
         if parameter.name in unread and is_typed(ctx, parameter.name):

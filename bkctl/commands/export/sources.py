@@ -14,6 +14,7 @@ from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework.declare import notify
 from bkctl.commands.options.fill import check_without_log, filled, locate_older
 from bkctl.commands.options.time_range import check_clock
+from bkctl.commands.restore.before_drop import before_drop
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import CancelledError, UsageError
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
     from bkctl.pitr.replay.backup import ReplayedBackup
+    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.security import Tls
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.workers import Executor
@@ -63,6 +65,10 @@ def open_chain_contents(
     check_without_log(fill_from, log_backup.log_url)
     cipher, gate = options.encryption.cipher(), current_gate()
     spec = backups.spec(cipher, skips_damaged=request.skips_damaged)
+
+    if options.before_drop:
+        choice = BackupChoice(spec, name, at, backups.store_id, cipher, gate)
+        name, at = _before_drop(options, request, destination, choice, tls)
 
     def check(preview: ReplayedBackup) -> None:
         # A salvage would read the entire base backup once more.
@@ -135,6 +141,26 @@ def open_chain_contents(
                 is_cancelled=stop.is_asked,
             )
         )
+
+
+def _before_drop(
+    options: ExportOptions,
+    request: ExportRequest,
+    destination: Destination,
+    choice: BackupChoice,
+    tls: Tls | None,
+) -> tuple[str | None, int | None]:
+    """Return (backup name, TSO) for --before-drop; with --resume, the interrupted export's."""
+    log_backup, name, at = options.log_backup, choice.name, choice.at
+    if request.resume and log_backup.log_url is not None:
+        name, at = _resumed_point(destination, name, at)
+    elif request.resume and options.fill_from is not None:
+        name = _resumed_point(destination, name, None)[0]
+    elif request.resume:
+        name = name or destination.unfinished_export_source()
+    choice = structs.replace(choice, name=name, at=at)
+    found = before_drop(choice, request.tables, log_backup, options.pd, tls, resumes=request.resume)
+    return found.name, found.at
 
 
 def _resumed_point(

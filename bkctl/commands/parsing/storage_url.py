@@ -23,8 +23,13 @@ _REMOTE = re.compile(r"[^/]+@[^/]+:|\w[\w.-]*:[/~]|\[[^/]+\]:|[A-Za-z][\w.-]*:([
 
 def for_readable_data(url: str) -> str:
     """Return a destination beside `url`, for the command that gets what a failed run could not."""
+    return beside(url, "readable")
+
+
+def beside(url: str, suffix: str) -> str:
+    """Return the destination `url` with a hyphen and `suffix` added to its last directory."""
     place, *query = url.partition("?")
-    return f"{place.rstrip('/')}-readable{''.join(query)}"
+    return f"{place.rstrip('/')}-{suffix}{''.join(query)}"
 
 
 def parse_storage_option(url: str, meta_cipher: Cipher | None = None) -> StorageSpec:

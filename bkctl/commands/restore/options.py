@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import (
@@ -20,6 +21,7 @@ from bkctl.commands.framework.declare import (
 )
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.framework.unused_options import warn_of_unused
+from bkctl.commands.options.before_drop import BeforeDrop
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.fill import FillFrom, check_without_log
 from bkctl.commands.options.key_range import KeysOfKeyspace
@@ -31,6 +33,7 @@ from bkctl.commands.options.table_filter import Filter, Partition, partition_fil
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.query.get import BackupChoiceOptions
+from bkctl.commands.restore.before_drop import before_drop
 from bkctl.commands.restore.to_cluster import IntoCluster
 from bkctl.commands.restore.to_directory import IntoDirectory
 from bkctl.commands.restore.to_tidb import IntoTidb
@@ -136,6 +139,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     backup: Backup = None
     name: Name = None
     backups: BackupChoiceOptions = BackupChoiceOptions()
+    before_drop: BeforeDrop = False
     log_backup: LogOptions = LogOptions()
     directory: IntoDirectory = IntoDirectory()
     cluster: IntoCluster = IntoCluster()
@@ -179,7 +183,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     def request(self, ctx: typer.Context, pd: str | None) -> RestoreRequest:
         """Return the request to restore into the cluster of `pd`, or without it into --to.
 
-        Raise UsageError for options that do not fit that target.
+        Raise UsageError for options that do not fit that target. --before-drop is resolved here.
         """
         from bkctl.repository.read.chain_reader import BackupChoice
         from bkctl.restore.plan import RestoreRequest
@@ -218,7 +222,14 @@ class RestoreOptions(OptionGroup, frozen=True):
         )
         _check_target_options(self.cluster, self.tidb, pd)
         self._warn_of_unused(ctx, pd)
-        return request
+        return self._before_drop(request, pd) if self.before_drop else request
+
+    def _before_drop(self, request: RestoreRequest, pd: str | None) -> RestoreRequest:
+        tls, resumes = self.tls.make() if pd else None, self.cluster.resume
+        backup = before_drop(
+            request.backup, request.tables, self.log_backup, pd, tls, resumes=resumes
+        )
+        return replace(request, backup=backup)
 
     def _warn_of_unused(self, ctx: typer.Context, pd: str | None) -> None:
         loading = "resume", "checkpoint_storage", "region_size"

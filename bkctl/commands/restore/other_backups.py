@@ -1,4 +1,4 @@
-"""Point to another backup if the selected one lacks a table or a partition."""
+"""Point to --before-drop or to another backup if the selected one lacks a table or a partition."""
 
 from __future__ import annotations
 
@@ -12,11 +12,21 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import is_typed, typed_config
 from bkctl.commands.options.table_filter import partition_filter
-from bkctl.errors import Advice, NoSuchTableError, UsageError
+from bkctl.commands.restore.before_drop import find_moment
+from bkctl.errors import (
+    BACKUP_ARGUMENT,
+    Advice,
+    CorruptionError,
+    DamagedBackupError,
+    NoSuchTableError,
+    UsageError,
+)
+from bkctl.process import phases
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
     from bkctl.commands.restore.options import RestoreOptions
+    from bkctl.tidb.table_filter import TableFilter
 
 
 def typed_options(
@@ -25,6 +35,8 @@ def typed_options(
     """Return the options of the command line, except those with the `omitted` field names."""
     typed = {name: v for name, v in options.values().items() if is_typed(ctx, name)}
     typed |= dict.fromkeys(omitted)
+    if "at" in typed and typed["at"] is None:
+        typed["before_drop"] = None  # It selects the time too.
     words = arguments_for(type(options), typed, explicit=typed)
     return words + (["--config", str(config)] if (config := typed_config(ctx)) else [])
 
@@ -33,31 +45,54 @@ def typed_options(
 def naming_other_backup(
     ctx: typer.Context, options: RestoreOptions | ExportOptions
 ) -> Iterator[None]:
-    """Turn a NoSuchTableError into the command for the newest backup that has the tables."""
+    """Turn a NoSuchTableError into the command that gets the tables as they last were."""
     try:
         yield
     except NoSuchTableError as e:
-        from bkctl.repository.read.table_search import newest_with_tables
+        wanted = partition_filter(options.tables, options.partition)
+        if wanted is None or options.before_drop or (error := _way_out(e, options, wanted)) is None:
+            raise
+        raise error from None
 
-        wanted, cipher = (
-            partition_filter(options.tables, options.partition),
-            options.encryption.cipher(),
+
+@phases.phase("the selected backup lacks the table or partition; looking for it in the others")
+def _way_out(
+    error: NoSuchTableError, options: RestoreOptions | ExportOptions, wanted: TableFilter
+) -> UsageError | None:
+    from bkctl.history.sources.drops.request import DropRequest
+    from bkctl.repository.read.chain_reader import BackupChoice
+    from bkctl.repository.read.table_search import TableSearch
+
+    backups, cipher = options.backups, options.encryption.cipher()
+    choice = BackupChoice(backups.spec(cipher), store_id=backups.store_id, cipher=cipher)
+    unselected = dict.fromkeys(("backup", "name", "names", "at", "resume"))
+    before_drop = Advice("To get its last rows", {**unselected, "before_drop": True})
+    try:
+        moment = find_moment(DropRequest(choice, wanted), options.log_backup)
+    except (UsageError, CorruptionError, DamagedBackupError):
+        moment = None  # It was only renamed, or --before-drop would refuse too.
+    if moment is not None and (statement := moment.statement) is not None:
+        if moment.is_idle:
+            detail = f"The log has its last rows as of --at {statement.drops[0].submitted_ts}"
+        elif moment.is_exact:
+            detail = "The log has its last rows"
+        else:
+            detail = f"{_describe(moment.backup, moment.ts)}; a --log would add the later rows"
+        return UsageError(f"{error}. It was removed by the {statement}. {detail}").advising(
+            before_drop
         )
-        if wanted is None:
-            raise
-        with options.backups.open(cipher) as storage:
-            found = newest_with_tables(storage, wanted, options.backups.store_id, cipher)
-        if found is None:
-            raise
-        omitted = dict.fromkeys(("name", "at", "resume", *options.log_backup.values()))
-        name = {"names": (found.name,)} if ctx.command.name == "export" else {"backup": found.name}
-        log_advice = (
-            ". For later rows, keep --log, and specify an --at before that change"
-            if options.log_backup.log_url
-            else ""
-        )
-        raise UsageError(
-            f"{e}. The {'partition' if wanted.partitions else 'table'} may have been dropped or "
-            f"renamed before the selected time{log_advice}. The newest backup that has it is "
-            f"{found.name}, as of {format_ts(found.facts.end_ts or 0)}"
-        ).advising(Advice("To use it", {**omitted, **name})) from None
+    with backups.open(cipher) as storage:
+        if (found := TableSearch(storage, wanted, backups.store_id, cipher).newest()) is None:
+            return None
+    name, has_log = found.backups[-1], options.log_backup.log_url is not None
+    later = ". For later rows, keep --log, and specify an --at before that change" * has_log
+    by_name = {**unselected, **dict.fromkeys(options.log_backup.values()), BACKUP_ARGUMENT: name}
+    is_same = moment is not None and moment.backup == name
+    return UsageError(
+        f"{error}. The {'partition' if wanted.partitions else 'table'} may have been dropped or "
+        f"renamed before the selected time{later}. {_describe(name, found.end_ts)}"
+    ).advising(before_drop if is_same else Advice("To use it", by_name))
+
+
+def _describe(backup: str | None, end_ts: int) -> str:
+    return f"The newest backup that has it is {backup}, as of {format_ts(end_ts)}"

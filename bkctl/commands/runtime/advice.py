@@ -64,6 +64,8 @@ def advised_command(ctx: Any, advice: Advice) -> str | None:
         each: [*dict.fromkeys([*(typed.get(each) or ()), *value])] if type(value) is list else value
         for each, value in advice.values.items()
     }
+    if advice.values.get("at") is not None:
+        values["before_drop"] = None
     added = {each for each, value in advice.values.items() if value is not None}
 
     def words(of: dict[str, object]) -> list[str]:
@@ -88,6 +90,6 @@ def _with_backup_argument(
             names = given if given and isinstance(given, list | tuple) else [LATEST]
             values[each.name] = tuple(backup if name == LATEST else name for name in names)
             if not typed.get("log_url"):  # With a log, --at is the time to apply it up to.
-                values["at"] = None
+                values |= {"at": None, "before_drop": None}
             break
     return advice._replace(values=values)

@@ -1,6 +1,7 @@
 """State how far the data that the running command has read is checked.
 
-A log is checked by a later backup, and an encrypted backup by its HMAC.
+A log is checked by a later backup, and an encrypted backup by its HMAC. The summary of
+--before-drop goes to the same places.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import format_ts
+from bkctl.commands.runtime.drop_summary import drop_fields, drop_lines
 from bkctl.commands.runtime.verdict import current_gate
 from bkctl.ui.terminal import log
 
@@ -29,7 +31,7 @@ def keep_cross_check(current: Callable[[], CrossCheck]) -> None:
 
 def cross_check_fields() -> dict[str, object]:
     """Return the JSON field `log_check` if the command has read a log, and the gate's fields."""
-    origin = current_gate().origin_fields()
+    origin = current_gate().origin_fields() | drop_fields()
     if (check := _current()) is None:
         return origin
     after = None if check.backup else check.unchecked_after
@@ -40,6 +42,8 @@ def cross_check_fields() -> dict[str, object]:
 def print_cross_check(page: Page, label: str = "  log     ") -> None:
     """Print the facts, if there are any, as lines of a summary."""
     indent = label[: len(label) - len(label.lstrip())]
+    for line in drop_lines():
+        page.line(("  before  " if indent else "before: ") + line)
     for line in current_gate().origin_lines():
         page.line(indent + line)
     if (check := _current()) is not None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.commands.runtime.cross_check import keep_cross_check
+from bkctl.commands.runtime.drop_summary import hidden_changes
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import CorruptionError
 from bkctl.ui.terminal import log
@@ -58,7 +59,9 @@ def replayed(
     if request.backup.at is not None:
         wait_for_log(options, int(request.backup.at), "at", pd, tls)
     started_at, check = time.monotonic(), request.preview
-    request = replace(request, show=show, preview=preview if check else None)
+    request = replace(
+        request, show=show, preview=preview if check else None, hidden=hidden_changes()
+    )
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
         with (

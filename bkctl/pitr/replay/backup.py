@@ -93,6 +93,7 @@ class ReplayRequest(Struct, frozen=True):
     - `preview`: gets the result without the log's changes to rows, and may raise. That backup has
       the final schemas and key ranges, so it serves to check a destination, but not to read.
     - `omits_gaps`: leave all keys of a gap uncovered, instead of delivering a part of their rows.
+    - `hidden`: changes of the schemas that the result leaves out, by key and commit timestamp.
     """
 
     backup: BackupChoice
@@ -104,6 +105,7 @@ class ReplayRequest(Struct, frozen=True):
     show: ShowProgress = lambda *progress: None
     preview: Callable[[ReplayedBackup], None] | None = None
     omits_gaps: bool = False
+    hidden: frozenset[tuple[bytes, int]] = frozenset()
 
 
 class ReplayedBackup(Struct, frozen=True):
@@ -256,7 +258,8 @@ class _Replayer:
         self._uses_backupmeta = self._is_of_br or bool(listed)
         br_tables = listed if self._is_of_br else []
         log.log.prefetch(log.start_ts, log.end_ts, SCHEMA_KEYS)
-        self._schemas = schemas_after(with_schemas, listed, log)
+        self._shown = replace(log, hidden=request.hidden)
+        self._schemas = schemas_after(with_schemas, listed, self._shown)
         tables = list(self._schemas.all_tables(keep_unreadable=not self._is_of_br))
         chain = LogBaseChain(storage, base, values, lambda _: tables, br_tables, with_schemas)
         self._finder = GapFinder(log, chain, cluster)
@@ -470,14 +473,15 @@ class _Replayer:
 
     def _complete(self, folder: Path, replayed: Replayed, keys: KeySet) -> list[BackupFile]:
         """Return the files of exactly `keys`; write those of ranges with a gap or damage now."""
-        kept = [(own, files) for own, files in replayed if all(map(keys.has, own.ranges))]
+        plain = keys - KeySet.of(KeyRange(key, key + b"\0") for key, _ in self._shown.hidden)
+        kept = [(own, files) for own, files in replayed if all(map(plain.has, own.ranges))]
         done = [file for _, files in kept for file in files]
         with temp_file_errors(folder.parent):
             for name in set(os.listdir(folder)) - {file.name for file in done}:
                 (folder / name).unlink()
         rest = BackupFiles(folder, self._log.end_ts, self._request.check, cipher=self._cipher)
         for each in (keys - KeySet.of(one for own, _ in kept for one in own.ranges)).ranges:
-            rest.write(self._log.newest(each.start_key, each.end_key))
+            rest.write(self._shown.newest(each.start_key, each.end_key))
         return sorted([*done, *rest.files], key=lambda file: file.start_key)
 
     @cached_property

@@ -15,12 +15,16 @@ from bkctl.repository.read.pair_batches import PairBatch
 
 
 class LogWindow(Struct, frozen=True):
-    """The puts and deletes of `log` that were committed in (`start_ts`, `end_ts`]."""
+    """The puts and deletes of `log` that were committed in (`start_ts`, `end_ts`].
+
+    `newest` ignores the `hidden` versions, each of which is a key and a commit timestamp.
+    """
 
     log: LogBackup
     start_ts: int
     end_ts: int
     work_dir: Path | None = None
+    hidden: frozenset[tuple[bytes, int]] = frozenset()
 
     @property
     def ingested(self) -> IngestedRows:
@@ -40,6 +44,8 @@ class LogWindow(Struct, frozen=True):
         """Yield the newest version of each key in `[start, end)`, in key order."""
         last = None
         for version in self.versions(start, end):
+            if self.hidden and (version.key, version.commit_ts) in self.hidden:
+                continue
             if last is not None and last.key != version.key:
                 yield last
             last = version

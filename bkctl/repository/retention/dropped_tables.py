@@ -17,6 +17,7 @@ from bkctl.repository.backup_dir.table_scope import ScopedTable
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_reader import open_chain
+from bkctl.repository.read.table_search import HISTORY_TABLE, jobs_in_history_table
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.ddl_jobs import (
     DROP_SCHEMA,
@@ -25,9 +26,6 @@ from bkctl.tidb.schema.ddl_jobs import (
     DdlJob,
     decode_jobs,
 )
-from bkctl.tidb.tablecodec import TablePart
-
-_HISTORY_TABLE = "mysql.tidb_ddl_history"
 
 
 class _Dropped(Struct):
@@ -100,14 +98,9 @@ class DropHistory:
 
     def _read_history(self, name: str) -> Iterator[DdlJob]:
         """Yield the DDL jobs from TiDB's DDL history table in a full backup, ordered by job ID."""
-        from bkctl.tidb.row.decode import text_in_row
-
         chain = open_chain(self._storage, name, cipher=self._storage.meta_cipher)
-        for table in chain.tables():
-            if table.full_name.lower() == _HISTORY_TABLE:
-                column, rows = table.column_id("job_meta"), TablePart(table.id)
-                for _, row in chain.pairs(rows.prefix, rows.end):
-                    yield from decode_jobs(text_in_row(row, column) or b"null", _HISTORY_TABLE)
+        for job in jobs_in_history_table(chain):
+            yield from decode_jobs(job, HISTORY_TABLE)
 
 
 def _has_jobs(backup: BackupSummary) -> bool:

@@ -67,7 +67,7 @@ def test_variables_and_keys_reach_every_option(command, tmp_path, monkeypatch):
         name = option.opts[0]
         if option.param_type_name != "option" or name in _NO_SETTINGS:
             continue
-        if name in ("--log", "--overrule") or name in _ONLY_TYPED.get(command, ()):
+        if name in ("--log", "--overrule", "--before-drop") or name in _ONLY_TYPED.get(command, ()):
             assert not option.envvar, name
             continue
         forms = ((_parse(command, words), value) for words, value in _typed_forms(option))

@@ -77,7 +77,8 @@ def test_the_advised_command_exports_the_partition_of_a_dropped_table(made, tmp_
         "export", "--storage", made.repository, *ONE, "--format", "csv", "--to", tmp_path / "to"
     )
     command = shlex.split(done.stderr.partition("run: bkctl ")[2])
-    assert (done.code, command[:2]) == (2, ["export", "monday"])
+    assert (done.code, "--before-drop" in command) == (2, True)
+    assert "The newest backup that has it is monday" in done.stderr
     assert bkctl(*command).code == 0
     lines = [line for e in (tmp_path / "to").glob("*.csv") for line in e.read_text().splitlines()]
     assert [line.split(",")[0] for line in lines[1:]] == ["7", "107", "207", "307", "407"]

@@ -1,0 +1,1 @@
+"""The last moment before a DROP or TRUNCATE, which --before-drop selects."""

@@ -1,0 +1,142 @@
+"""Find the newest backup that has tables or partitions as they were before a DROP or TRUNCATE."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from msgspec.structs import replace
+
+from bkctl.codec.tso import format_ts
+from bkctl.errors import BACKUP_ARGUMENT, Advice, DamagedBackupError, NoSuchTableError, UsageError
+from bkctl.history.sources.drops.request import DropRequest
+from bkctl.history.sources.drops.statement import (
+    Moment,
+    Statement,
+    exact_rule,
+    first_statement,
+    newest_statement,
+    selected_ids,
+)
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.schemas import has_meta_keys
+from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.table_search import TableSearch, jobs_in_history_table
+from bkctl.storage.base import Storage
+from bkctl.tidb.schema.drop_jobs import HISTORY, DropJobs
+from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.tablecodec import hash_range
+from bkctl.user_data import private
+
+
+def moment_in_backups(request: DropRequest, storage: Storage) -> Moment:
+    """Return the newest backup from before the newest drop of the selected tables.
+
+    Without a DDL history that has the drop, the backups' table IDs decide. Raise UsageError if no
+    backup has the tables, or if the cluster has not dropped them.
+    """
+    return _Search(request, storage).moment()
+
+
+class _Search:
+    def __init__(self, request: DropRequest, storage: Storage) -> None:
+        self._request, self._storage, self._wanted = request, storage, request.wanted
+        choice = request.backup
+        self._backups = TableSearch(storage, request.wanted, choice.store_id, choice.cipher)
+
+    def moment(self) -> Moment:
+        request, jobs = self._request, DropJobs(self._wanted)
+        newest = replace(request.backup, name=None).open(self._storage)
+        in_meta_keys = (value for _, value in newest.pairs(*hash_range(HISTORY)))
+        stored = in_meta_keys if has_meta_keys(newest) else jobs_in_history_table(newest)
+        jobs.read(stored, newest.end_ts, newest.backups[-1])
+        is_asked = request.ask_cluster(jobs, newest.newest[1].cluster_id)
+        known_until = 0 if is_asked else newest.end_ts
+        tables_at = cache(self._tables_at)
+        if request.backup.name is not None:
+            end_ts = request.backup.open(self._storage).end_ts
+            first = first_statement(jobs, tables_at, end_ts)
+            return Moment(end_ts, request.backup.name, first, known_until)
+        statement = newest_statement(jobs, tables_at, None)
+        if statement is not None:
+            chain = self._before(statement)
+            self._check_newest(chain, statement.intact_ts)
+            names = {each.name.lower() for each in statement.drops}
+            is_in_use = not is_asked and any(
+                names & {each.full_name.lower(), each.database.name.lower()}
+                for each in newest.tables(self._wanted)
+            )
+            return Moment(chain.end_ts, chain.backups[-1], statement, known_until, is_in_use)
+        if is_asked:
+            raise UsageError(
+                "--before-drop: the cluster's DDL history has no DROP or TRUNCATE of the selected "
+                "tables; check --filter"
+            ).advising(Advice("To use the newest backup", {"before_drop": None}))
+        chain, is_replaced = self._by_ids(has_history=jobs.has_jobs)
+        self._check_newest(chain, MAX_TS)
+        return Moment(chain.end_ts, chain.backups[-1], None, known_until, is_replaced)
+
+    def _check_newest(self, chain: ChainReader, until: int) -> None:
+        """Raise DamagedBackupError if a skipped backup that ends by `until` is after `chain`."""
+        for name, (end_ts, problem) in self._backups.unreadable.items():
+            if chain.end_ts < end_ts <= until:
+                raise DamagedBackupError(
+                    f"--before-drop: backup {name} may have newer rows, but cannot be read: "
+                    f"{problem}"
+                ).advising(
+                    Advice("To try it", {BACKUP_ARGUMENT: name}),
+                    Advice("To use the older backup", {BACKUP_ARGUMENT: chain.backups[-1]}),
+                )
+
+    def _tables_at(self, ts: int) -> list[TableInfo]:
+        for at in (ts, None):
+            if found := next((tables for _, tables in self._backups.chains(at) if tables), None):
+                return found
+        return []
+
+    def _before(self, statement: Statement) -> ChainReader:
+        """Return the newest backup that has the IDs whose rows the statement has removed."""
+        namesake = None
+        for chain, tables in self._backups.chains(statement.intact_ts):
+            ids = {id for each in tables for id in selected_ids(each, self._wanted)}
+            if all(drop.old_ids & ids for drop in statement.drops):
+                return chain
+            for drop in (each for each in statement.drops if each.table and not each.old_ids & ids):
+                table = chain.table(drop.table_id)
+                if table is not None and not table.matches(self._wanted):
+                    rule = exact_rule(table.database.name, table.name)
+                    values = {BACKUP_ARGUMENT: chain.backups[-1], "tables": (rule,), "rename": None}
+                    raise UsageError(
+                        f"--before-drop: the table was renamed before the {drop}. Backup "
+                        f"{chain.backups[-1]} has it as {private(table.full_name)}"
+                    ).advising(Advice("To use that name", values))
+            namesake = namesake or (chain if tables else None)
+        problem = f"--before-drop: no backup has all that the {statement} has removed"
+        if namesake is None:
+            raise UsageError(f"{problem}; if a log backup has it, add --log")
+        raise UsageError(
+            f"{problem}; if a log backup has it, add --log. Backup {namesake.backups[-1]} has "
+            f"older tables of the selected names, as of {format_ts(namesake.end_ts)}"
+        ).advising(Advice("To use it", {BACKUP_ARGUMENT: namesake.backups[-1]}))
+
+    def _by_ids(self, *, has_history: bool) -> tuple[ChainReader, bool]:
+        """Return the newest backup with an ID that later ones lack, or else with the tables.
+
+        The second result is whether a later backup has other tables of the same names.
+        """
+        newest, later_ids, later_names = None, set[int](), set[str]()
+        for chain, tables in self._backups.chains():
+            if tables and not self._backups.has_partitions(tables):
+                later_ids.update(id for each in tables for id in each.physical_ids)
+                continue
+            lost = [e for e in tables if later_ids and selected_ids(e, self._wanted) - later_ids]
+            if lost or (tables and has_history):
+                return chain, any(each.full_name.lower() in later_names for each in lost)
+            newest = newest or (chain if tables else None)
+            later_ids.update(id for each in chain.tables() for id in each.physical_ids)
+            later_names.update(each.full_name.lower() for each in tables)
+        if newest is None:
+            raise NoSuchTableError(
+                f"--filter {private(' '.join(self._wanted.texts))}: no backup has the selected "
+                "tables or partitions; check the spelling, or add --log"
+            )
+        return newest, False

@@ -1,0 +1,45 @@
+"""Describe a search for the moment before a drop, and add the cluster's DDL history to it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.repository.read.chain_reader import BackupChoice
+from bkctl.tidb.schema.drop_jobs import DropJobs
+from bkctl.tidb.table_filter import TableFilter
+
+if TYPE_CHECKING:
+    from bkctl.security import Tls
+
+
+class DropRequest(Struct, frozen=True):
+    """The repository, the selected tables, and the cluster that may know newer statements.
+
+    `backup` has a time, or without a log a name, only to repeat an interrupted run's selection.
+    """
+
+    backup: BackupChoice
+    wanted: TableFilter
+    pd: str | None = None
+    tls: Tls | None = None
+
+    def ask_cluster(self, jobs: DropJobs, cluster_id: int) -> bool:
+        """Add the cluster's newer jobs; return False if there is none with this `cluster_id`."""
+        if self.pd is None:
+            return False
+        from bkctl.clients.kv.reading import pages_at, pairs_of
+        from bkctl.clients.pd import PdClient
+        from bkctl.clients.tikv import StoreClient
+        from bkctl.history.sources.cluster_locks import ClusterLocks
+
+        with PdClient(self.pd, self.tls) as pd:
+            if pd.cluster_id != cluster_id:
+                return False
+            ts, keys = pd.tso(), jobs.later_keys
+            ClusterLocks(pd, ts, lambda message: None).clear(*keys)
+            pairs = pairs_of(pages_at(StoreClient(pd), ts, *keys))
+            jobs.read((value for _, value in pairs), MAX_TS, "the cluster")
+        return True
