@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from functools import cached_property
 
 from bkctl.clients.health.blocked_stores import check_stores
-from bkctl.clients.kv.transaction import Transaction
+from bkctl.clients.kv.one_phase import write_marker
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import DamagedBackupError, UsageError
@@ -152,7 +152,7 @@ class _TableRestore:
         self._is_dry_run = warn is None
         self._source = BackedUpTables(into.what, plan, request.renames, request.empty_indexes)
         chosen = self._source.chosen
-        self._pd = stack.enter_context(PdClient(into.pd, into.tls))
+        self._pd = stack.enter_context(PdClient(into.pd, into.tls, stall_seconds=into.deadline))
         check_stores(self._pd, self._warn)
         self._stores = StoreClient(self._pd)
         self._sql = stack.enter_context(RestoreSession(request.sql))
@@ -629,13 +629,13 @@ class _TableRestore:
         if ids := tuple(each for table in logged for each in physical_ids(table)):
             record = IngestRecord(self._pd.tso(), ids, is_logged=True)
             for value in (record.value, None):
-                Transaction(self._stores, self._pd.tso(), [(record.key, value)], 1).run()
+                write_marker(self._stores, record.key, value)
 
     def _mark_as_loaded(self, created: dict[TableName, Table], *, is_finished: bool) -> None:
         """Record in the cluster that the tables' rows are not changes that `undo` may revert."""
         if ids := tuple(created[each.new_name].id for each in self._tables.with_rows):
             record = LoadedTables(self._pd.tso(), self._plan.end_ts, ids, is_finished)
-            Transaction(self._stores, record.ts, [record.pair], 1).run()
+            write_marker(self._stores, *record.pair)
 
     def _plan_put_back(self) -> None:
         """Write the statements that copy restored partitions into the live tables."""
