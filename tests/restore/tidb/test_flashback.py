@@ -53,7 +53,8 @@ class Shop:
             tidb.drop_table("shop", "orders")
             after = tidb.create_table("shop", "orders") if kind == TRUNCATE else table
             job["binlog"] = {"TableInfo": after}
-        job["table_name"] = "orders"
+        job |= {"schema_name": "shop", "table_name": "orders", "query": "DROP TABLE orders"}
+        self.job = job
         tidb.put(meta_key(b"DDLJobHistory", job["id"].to_bytes(8)), json.dumps(job).encode())
         return job["id"]
 
@@ -101,6 +102,19 @@ def test_the_statement_comes_once_with_a_log(shop, tmp_path):
     log = LogWriter(tmp_path / "log", shop.end_ts - (600_000 << 18), CLUSTER_ID).without_filter()
     log.finish(shop.end_ts + 5)
     assert shop.restore("--log", tmp_path / "log").count("TiDB still has") == 1
+
+
+def test_before_drop_names_the_statement_too(shop, tmp_path):
+    shop.remove()
+    log = LogWriter(tmp_path / "log", shop.end_ts - (600_000 << 18), CLUSTER_ID).without_filter()
+    job, ts = shop.job, shop.job["start_ts"]
+    key = b"DB:%d" % job["schema_id"], b"Table:%d" % job["table_id"]
+    log.meta(*key, shop.orders | {"state": 2}, ts + 10)
+    log.meta(*key, None, ts + 20)
+    finished = {"real_start_ts": ts + 5, "binlog": job["binlog"] | {"FinishedTS": ts + 25}}
+    log.job(job["id"], job | finished, ts + 30)
+    log.finish(ts + 100)
+    assert f"run: {STATEMENT};" in shop.restore("--before-drop", "--log", tmp_path / "log")
 
 
 def test_a_truncated_table_gets_a_free_name(shop):
