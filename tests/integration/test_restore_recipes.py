@@ -227,7 +227,7 @@ def test_a_resumed_restore_and_a_lost_partition(backups, release, tmp_path, kind
         follow([resumed], cluster, backups / kind)
         assert_usable(cluster, filled)
         with cluster.sql() as sql:
-            partition[partition.index("--at") + 1] = str(sql.tso())
+            partition[partition.index("--before-drop")] = f"--at={sql.tso()}"
             sql.run("DELETE FROM shop.events")
             done = follow([[*partition, "--json"]], cluster, backups / kind)
             for statement in json.loads(done.stdout)["statements"]:
