@@ -4,6 +4,7 @@ import hashlib
 import json
 import shutil
 import stat
+from pathlib import Path
 
 import pytest
 from fastcrc import crc64
@@ -19,8 +20,10 @@ from bkctl.restore.into_log import migrations
 from bkctl.restore.into_log.task_storage import TaskStorageFinder
 from bkctl.restore.tidb import log_copies
 from bkctl.storage.br_folder import BrFolder
-from bkctl.storage.url import parse_storage
+from bkctl.storage.url import open_backend, parse_storage
 from tests.restore.tidb.test_subscribers import site
+from tests.storage.clouds import url_of
+from tests.storage.servers import s3_server
 from tests.support.fake_cluster import importing
 from tests.support.restore.subscribers import LOG, feed
 from tests.support.restore.tables import expected_orders, made
@@ -259,3 +262,31 @@ def test_a_bucket_is_reached_only_as_the_user_has_said(named, expected):
     task = TaskInfo("pitr", 5, "s3", tuple(settings.items()))
     finder = TaskStorageFinder(None, task, [parse_storage(named)], "", None, is_dry_run=True)
     assert [*finder._candidates()] == [*map(parse_storage, expected)]
+
+
+def test_a_log_in_a_bucket_gets_the_files(site, log):
+    with s3_server() as endpoint:
+        urls = [url_of("s3", endpoint, prefix, "") for prefix in ("backups", "pitr")]
+        for url, folder in zip(urls, (site.made.repository, log.folder), strict=True):
+            with open_backend(parse_storage(url)) as storage:
+                for file in filter(Path.is_file, folder.rglob("*")):
+                    storage.write(str(file.relative_to(folder)), file.read_bytes())
+        place = {"s3": {"endpoint": endpoint, "bucket": "bucket", "prefix": "pitr"}}
+        info = StreamBackupTaskInfo(storage=place, start_ts=5)
+        site.cluster.placement.etcd[INFO] = info.SerializeToString()
+        site.made = site.made._replace(repository=urls[0])
+        done = site.restore()
+        with open_backend(parse_storage(urls[1])) as storage:
+            copy = migrations.open_log(parse_storage(str(log.folder)))
+            for each in storage.list():
+                copy.write(each.name, storage.read(each.name))
+    log.assert_has_orders(done)
+
+
+def test_a_restore_with_a_key_copies_no_plaintext(site, log, tmp_path):
+    (key := tmp_path / "key").write_text("0123456789abcdef" * 4)
+    key.chmod(0o600)
+    before = log.files()
+    done = site.restore("--crypter.method", "aes256-ctr", "--crypter.key-file", key, "--dry-run")
+    assert "the backup is encrypted" in done.stderr + done.stdout
+    assert (done.document["tables"][0]["written_for"], log.files()) == ([LABEL], before)
