@@ -605,8 +605,8 @@ class _TableRestore:
             for each in self._tables.with_rows
             if each.new_name not in self._problems and not each.table.temp_table_type
         }
-        deadline = time.monotonic() + OPTIONAL_STEP_SECONDS
-        set_statistics(self._sql, self._source, self._tables, finished, self._pd.tso, deadline)
+        tso, seconds = self._pd.tso, OPTIONAL_STEP_SECONDS
+        set_statistics(self._sql, self._source, self._tables, finished, tso, seconds)
 
     def _count_orphans(self, references: list[Reference]) -> None:
         deadline = time.monotonic() + OPTIONAL_STEP_SECONDS

@@ -1,16 +1,19 @@
 """Gives each restored table the best statistics that are quick to get.
 
-A table is analyzed if there is time. Otherwise it gets the statistics in the backup, or else only
-its row count, without which TiDB's optimizer takes it for empty.
+A small table is analyzed. A large one gets the statistics in the backup, because ANALYZE costs more
+than its load. If the one fails, the other is tried. The last resort is the row count, without which
+TiDB's optimizer takes the table for empty.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
 from bkctl.clients.sql import StatementRejectedError
+from bkctl.codec.size import format_size
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.restore.tidb.complete_tables import analyze, count_partitions
 from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
@@ -24,6 +27,8 @@ from bkctl.tidb.schema.table_info import Table
 from bkctl.user_data import private
 from bkctl.verdict.notice import routine
 
+LARGE_BYTES = 64 << 20
+
 # With all rows counted as modified, the table is due for TiDB's automatic analysis.
 _SET_COUNT = (
     "INSERT INTO mysql.stats_meta (version, table_id, count, modify_count) "
@@ -33,12 +38,15 @@ _SET_COUNT = (
 
 
 class _Unanalyzed(Struct):
-    """A table that was not analyzed, and `why`. `failure` says why it lacks a row count."""
+    """A table that was not analyzed. `failure` says why it lacks a row count."""
 
     chosen: ChosenTable
-    why: str
     copy: StatisticsCopy
     failure: str = ""
+
+    @property
+    def lacks_statistics(self) -> bool:
+        return any(rows and id not in self.copy.done for id, rows in self.copy.counts.items())
 
 
 def set_statistics(
@@ -47,34 +55,44 @@ def set_statistics(
     tables: NewTables,
     finished: Mapping[TableName, tuple[Table, TableProgress]],
     tso: Callable[[], int],
-    deadline: float,
+    seconds: float,
 ) -> None:
     """Set the statistics of the `finished` tables, and add a note to those not analyzed.
 
-    ANALYZE takes the smallest tables first, and stops at the `deadline`.
+    ANALYZE takes the smallest tables first, and stops after `seconds`.
     """
     chosen = [each for each in tables.with_rows if each.new_name in finished]
-    whys = []
-    for each in sorted(chosen, key=lambda e: finished[e.new_name][1].size):
+    chosen.sort(key=lambda each: finished[each.new_name][1].size)
+    copier, left = StatisticsCopier(sql, source.statistics, tso), dict[TableName, _Unanalyzed]()
+
+    def copy(some: Sequence[ChosenTable]) -> None:
+        for each in some:
+            table, record = finished[each.new_name]
+            counts, name = {table.id: record.rows}, quoted(*tables.temporary_name(each))
+            own = left[each.new_name] = _Unanalyzed(each, StatisticsCopy(each.table, table, counts))
+            try:
+                with sql_phase(f"TiDB is counting the rows of {each.display_name}"):
+                    counts.update(count_partitions(sql, name, table))
+            except (StatementRejectedError, LimitError) as e:
+                own.failure = e.problem
+        with sql_phase("copying the statistics from the backup"):
+            copier.run([left[e.new_name].copy for e in reversed(some) if source.is_whole(e)])
+
+    copy([each for each in chosen if finished[each.new_name][1].size > LARGE_BYTES])
+    whys, deadline = dict[TableName, str](), time.monotonic() + seconds
+    for each in chosen:
         name, size = quoted(*tables.temporary_name(each)), finished[each.new_name][1].size
+        if (own := left.get(each.new_name)) and not (own.failure or own.lacks_statistics):
+            whys[each.new_name] = f"it is larger than {format_size(LARGE_BYTES)}"
+            continue
         with sql_phase(f"TiDB is analyzing {each.display_name}"):
             if why := analyze(sql, name, size, deadline):
-                whys.append((each, name, why))
-    left = []
-    for each, name, why in reversed(whys):
-        table, record = finished[each.new_name]
-        counts = {table.id: record.rows}
-        left.append(_Unanalyzed(each, why, StatisticsCopy(each.table, table, counts)))
-        try:
-            with sql_phase(f"TiDB is counting the rows of {each.display_name}"):
-                counts.update(count_partitions(sql, name, table))
-        except (StatementRejectedError, LimitError) as e:
-            left[-1].failure = e.problem
+                whys[each.new_name] = why
+    copy([each for each in chosen if each.new_name in whys and each.new_name not in left])
     # The counts are written afterwards, because they would start TiDB's automatic analysis.
     with sql_phase("setting the statistics of the tables that were not analyzed"):
-        copier = StatisticsCopier(sql, source.statistics, tso)
-        copier.run([one.copy for one in left if source.is_whole(one.chosen)])
-        for one in left:
+        for table_name, why in whys.items():
+            one = left[table_name]
             try:
                 for id, rows in one.copy.counts.items():
                     if id not in one.copy.done:
@@ -82,21 +100,20 @@ def set_statistics(
             except (StatementRejectedError, LimitError) as e:
                 one.failure = e.problem
             # With the row count, TiDB analyzes the table by itself.
-            note = _describe(one)
+            note = _describe(one, why)
             tables.notes[one.chosen.new_name].append(note if one.failure else routine(note))
 
 
-def _describe(table: _Unanalyzed) -> str:
+def _describe(table: _Unanalyzed, why: str) -> str:
     """Return the note on which statistics a table has, and how to get those that it lacks."""
-    copy, why = table.copy, table.why
-    lacks = any(rows and id not in copy.done for id, rows in copy.counts.items())
+    copy = table.copy
     if table.failure:
         note = (
             f"the table was not analyzed ({why}), and its row count was not set ({table.failure})"
         )
     elif not copy.done:
         note = f"the table has its row count, but was not analyzed ({why})"
-    elif lacks:
+    elif table.lacks_statistics:
         note = f"the table was not analyzed ({why}), and has only a part of its statistics"
     else:
         return f"the table was not analyzed ({why}), and has the statistics from the backup"

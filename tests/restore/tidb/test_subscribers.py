@@ -6,7 +6,7 @@ import pytest
 
 from bkctl.clients.kv import one_phase
 from bkctl.errors import ClusterError, UsageError
-from bkctl.restore.tidb import complete_tables, load_methods
+from bkctl.restore.tidb import complete_tables, load_methods, set_statistics
 from bkctl.restore.tidb import load as insert
 from tests.support.fake_cluster import writing
 from tests.support.fake_cluster.importing import ImportService
@@ -277,6 +277,17 @@ def test_a_table_that_is_not_analyzed_gets_its_row_count(site, monkeypatch, most
     assert done.document["tables"][0]["notes"][-1].endswith("ANALYZE TABLE `shop`.`orders`")
     (count,) = site.statements("INSERT INTO mysql.stats_meta")
     assert f"{site.tidb.tables['shop', 'orders']['id']}, 30, 30)" in count
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+def test_a_large_table_is_analyzed_only_without_saved_statistics(site, monkeypatch, is_saved):
+    monkeypatch.setattr(set_statistics, "LARGE_BYTES", 100)
+    if is_saved:
+        monkeypatch.setattr(set_statistics.StatisticsCopier, "_copy", lambda *_: True)
+    site.assert_exact(done := site.restore())
+    is_noted = "has the statistics from the backup" in done.document["tables"][0]["notes"][-1]
+    assert (is_noted, bool(site.statements("ANALYZE"))) == (is_saved, not is_saved)
+    assert site.statements("INSERT INTO mysql.stats_meta") == []
 
 
 @pytest.mark.parametrize("fits", [True, False])

@@ -55,12 +55,14 @@ mvcc.scan.lock_watch _MOST_SEARCHED
 mvcc.scan.overlay_records _MAX_RECORDS:16
 mvcc.scan.snapshot_scan _LOCKS_AT_A_TIME _LONG_BATCH_BYTES:1024
 pitr.log.damage _PARTS_AT_A_TIME
+pitr.log.ingested _BATCH_BYTES:256 _BATCHES_BEFORE_SEEK
 pitr.log.part_index _FILES_AT_A_TIME
 pitr.log.part_reader _CHUNK:16
 pitr.log.seen_flushes _HOURS_AT_A_TIME
 pitr.log.sorting RUN_BYTES:4096 MAX_RUNS:2 _MAX_MERGED_BYTES:64 _BLOCK_BYTES:64
 pitr.log.sst_records _CHUNK:64
 pitr.replay.fill _BATCH_BYTES:64
+pitr.replay.ingested_files _JOB_BYTES:4096 _BATCH_BYTES:256
 pitr.replay.range_passes RANGE_BYTES:16384
 pitr.replay.sst_files _FILE_BYTES:4096
 pitr.replay.table_events _BATCH _BATCH_BYTES:64
@@ -165,6 +167,7 @@ maintain.fetch.download _CHUNK _MIN_CHUNK
 mvcc.scan.default_cf_values _FEW
 mvcc.scan.lock_watch _MOST_BYTES
 mvcc.scan.overlay_records _HASH_BYTES
+pitr.replay.ingested_files _MOST_KEPT_BYTES
 pitr.replay.later_backups _MOST_UNREAD_BYTES
 pitr.replay.loss_signs MOST_RECORDS
 pitr.replay.row_audit _MOST_KEYS
@@ -181,6 +184,7 @@ restore.into_log.task_storage _MOST_META_BYTES
 restore.tidb.complete_tables MOST_ANALYZED_BYTES
 restore.tidb.put_back _BATCH_ROWS
 restore.tidb.load_methods MOST_BYTES
+restore.tidb.set_statistics LARGE_BYTES
 source.dispatch.coalesce_ranges _PIECES_PER_JOB
 source.dispatch.split_ranges _PIECES_PER_JOB _LAST_PIECES_PER_JOB _SECTIONS_PER_PIECE
 source.dispatch.untracked_ssts _SAMPLED_BLOCKS
