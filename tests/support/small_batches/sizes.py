@@ -62,7 +62,6 @@ pitr.log.seen_flushes _HOURS_AT_A_TIME
 pitr.log.sorting RUN_BYTES:4096 MAX_RUNS:2 _MAX_MERGED_BYTES:64 _BLOCK_BYTES:64
 pitr.log.sst_records _CHUNK:64
 pitr.replay.fill _BATCH_BYTES:64
-pitr.replay.ingested_files _JOB_BYTES:4096 _BATCH_BYTES:256
 pitr.replay.range_passes RANGE_BYTES:16384
 pitr.replay.sst_files _FILE_BYTES:4096
 pitr.replay.table_events _BATCH _BATCH_BYTES:64
