@@ -15,11 +15,14 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from operator import or_
 
+import numpy as np
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
 from bkctl.clients.checksum import Sums
 from bkctl.codec.cipher import Cipher
+from bkctl.codec.sorted_strings import search, unequal
+from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process import bugs
@@ -65,25 +68,52 @@ def audited(source: ChainExcerpt, storage: Storage, reading: Reading) -> Iterato
     layers = [_WatchedLayer.of(each, reading) for each in source.layers]
     oldest_first = sorted(layers, key=lambda each: each.number)
 
-    def newest_before(end: bytes) -> dict[bytes, bytes]:
-        pairs: dict[bytes, bytes] = {}
-        for batch in (batch for each in oldest_first for batch in each.take_before(end)):
-            pairs.update(zip(batch.keys.tolist(), batch.values.tolist(), strict=True))
-            for key in batch.keys.take(batch.is_deleted).tolist():
-                pairs.pop(key, None)
-        return pairs
+    def read_before(end: bytes) -> list[list[PairBatch]]:
+        return [[*each.take_before(end)] for each in oldest_first]
 
     readers = [(each.open(storage, source.cipher), each.usable) for each in layers]
     with reporting_damage():
         # Batches of deletes count too, or the versions of purged rows would pile up.
         for merged in merge_chain(readers, source.keys.start_key, source.keys.end_key):
-            pairs = newest_before(merged.keys[len(merged) - 1] + b"\0")
             batch = merged.without(merged.is_deleted)
-            values = [*map(pairs.get, batch.keys.tolist())]
-            reading.is_merged &= len(pairs) == len(batch) and values == batch.values.tolist()
+            reading.is_merged &= _is_newest(
+                batch, read_before(merged.keys[len(merged) - 1] + b"\0")
+            )
             if len(batch):
                 yield batch
-    reading.is_merged &= not newest_before(source.keys.end_key)
+    reading.is_merged &= _is_newest(PairBatch.of([]), read_before(source.keys.end_key))
+
+
+def _is_newest(merged: PairBatch, layers: Sequence[Sequence[PairBatch]]) -> bool:
+    """Return whether `merged` has exactly the newest pairs of the `layers`, oldest first.
+
+    The oldest backup is by far the largest, so only the later ones are compared pair by pair.
+    """
+    oldest, newer = layers[0] if layers else (), dict[bytes, bytes | None]()
+    for batch in (batch for layer in layers[1:] for batch in layer):
+        newer.update(zip(batch.keys.tolist(), batch.values.tolist(), strict=True))
+        newer.update(dict.fromkeys(batch.keys.take(batch.is_deleted).tolist()))
+    sought = ByteStrings.of(sorted(newer))
+
+    def is_replaced(batch: PairBatch) -> Mask:
+        mask = np.zeros(len(batch), np.bool_)
+        if newer and len(batch):
+            at, is_found = search(batch.keys, sought)
+            mask[at[is_found]] = True
+        return mask
+
+    changed, first = merged.take(is_changed := is_replaced(merged)), 0
+    kept = merged.without(is_changed)
+    for batch in oldest:
+        wanted = batch.without(batch.is_deleted | is_replaced(batch))
+        if first + len(wanted) > len(kept):
+            return False
+        found, first = kept.slice(first, first + len(wanted)), first + len(wanted)
+        columns = (found.keys, wanted.keys), (found.values, wanted.values)
+        if len(wanted) and any(unequal(*each).any() for each in columns):
+            return False
+    pairs = [*zip(changed.keys.tolist(), changed.values.tolist(), strict=True)]
+    return first == len(kept) and pairs == sorted(e for e in newer.items() if e[1] is not None)
 
 
 class _WatchedLayer(ExcerptLayer, frozen=True):

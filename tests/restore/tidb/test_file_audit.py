@@ -1,5 +1,6 @@
 """`restore --tidb --verify` exits with 5 for bugs in selecting and reading the backup's files."""
 
+import random
 import tracemalloc
 
 import pytest
@@ -10,9 +11,9 @@ from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.repository.catalog import loaded_chain
 from bkctl.repository.read import backup_reader
 from bkctl.repository.read.chain_excerpt import Excerpts
-from bkctl.repository.read.pair_batches import PairBatch
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore import plan
-from bkctl.restore.tidb.file_audit import FileCheck, Reading, audited
+from bkctl.restore.tidb.file_audit import FileCheck, Reading, _is_newest, audited
 from bkctl.storage.local import LocalStorage
 from examples.tikv_store import TikvStore
 from tests.support.handmade_backups import write_record
@@ -109,3 +110,26 @@ def test_purged_rows_are_not_kept_in_memory(tmp_path, monkeypatch):
         assert peak(audited(source, storage, reading)) < peak(source.batches(storage)) + (4 << 20)
     assert reading.is_merged
     assert sum(each.kvs for each in reading.sums.values()) == 40_000
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_only_the_newest_pairs_pass(seed):
+    draw = random.Random(seed)
+    keys, values = [b"k%d" % n for n in range(12)], [None, b"", b"a", b"b", b"ab"]
+
+    def some():
+        return {key: draw.choice(values) for key in draw.sample(keys, draw.randrange(12))}
+
+    def batch(pairs):
+        return PairBatch.of([BackedUpVersion(*each) for each in pairs])
+
+    versions = [some() for _ in range(draw.randint(1, 3))]
+    layers = [
+        [batch(e) for e in (own[:4], own[4:]) if e]
+        for own in map(sorted, map(dict.items, versions))
+    ]
+    newest = {key: value for layer in versions for key, value in layer.items()}
+    for key in keys:
+        for value in values:
+            live = sorted(e for e in (newest | {key: value}).items() if e[1] is not None)
+            assert _is_newest(batch(live), layers) == (value == newest.get(key))
