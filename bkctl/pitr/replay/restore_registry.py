@@ -28,6 +28,7 @@ from bkctl.tidb.table_filter import TableFilter
 
 # br's own databases, which hold its checkpoints and the system tables of a backup.
 _OF_BR = "__tidb_br_temporary_"
+_REGISTRY = "tidb_restore_registry"
 _FILTER_SEPARATOR = "\x1f"
 _MINUTE = compose(60_000, 0)
 
@@ -65,6 +66,11 @@ def registered_restores(
                     yield events.all_ids(table.id), run.loader, first, run.last
 
 
+def has_registry(events: TableEvents) -> bool:
+    """Return whether the registry can be read, which needs its definition in the base backup."""
+    return _REGISTRY in events.system_tables
+
+
 def point_restore_times(events: TableEvents) -> list[tuple[int, int]]:
     """Return the first and the last time at which each `br restore point` may have been running."""
     return [
@@ -74,7 +80,7 @@ def point_restore_times(events: TableEvents) -> list[tuple[int, int]]:
 
 def _runs(events: TableEvents) -> dict[bytes, _Run]:
     found: dict[bytes, _Run] = {}
-    for ts, row in events.system_rows("tidb_restore_registry"):
+    for ts, row in events.system_rows(_REGISTRY):
         loader = POINT_RESTORE if row.get("cmd") == b"Point Restore" else "br restore"
         rules = (row.get("filter_strings") or b"").decode(errors="replace").split(_FILTER_SEPARATOR)
         first = ts

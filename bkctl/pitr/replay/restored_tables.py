@@ -15,7 +15,7 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.restores import Restore
 from bkctl.pitr.log.schemas import FinishedJob
 from bkctl.pitr.replay.point_restores import checkpoint_times
-from bkctl.pitr.replay.restore_registry import point_restore_times
+from bkctl.pitr.replay.restore_registry import has_registry, point_restore_times
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
@@ -69,7 +69,7 @@ class RestoredTables:
         """Return whether the log has all rows of an ID that a restore has defined at `ts`."""
         if physical_id in self.by_id or not self._restores:
             return physical_id in self.by_id
-        if physical_id in self._named:
+        if physical_id in self._named or self._was_replayed(physical_id, ts):
             return False
         # A record has no files for an empty table or partition, and need not name it.
         owner = self._events.owner(physical_id)
@@ -88,9 +88,13 @@ class RestoredTables:
         return {id for each in self._restores for id in each.table_ids}
 
     @cached_property
+    def _created_by_br(self) -> set[int]:
+        return {id for e in self._jobs if is_created_by_br(e) for id in e.job.resulting_ids}
+
+    @cached_property
     def _of_br(self) -> set[str]:
         """The whole restores that name only tables that br has created, so no ID is corrupt."""
-        own = {id for each in self._jobs if is_created_by_br(each) for id in each.job.resulting_ids}
+        own = self._created_by_br
         return {e.name for e in self._restores if e.table_ids <= own and self._is_whole(e)}
 
     @cached_property
@@ -116,6 +120,16 @@ class RestoredTables:
             if not any(first <= ts <= last for first, last in known):
                 yield ts - _HOUR, ts
 
+    def _was_replayed(self, physical_id: int, ts: int) -> bool:
+        """Return whether the log has commits to a table from before br created it, at about `ts`.
+
+        Only a replay writes those. The search reads the metadata of the entire log, so it is made
+        only if the registry cannot tell.
+        """
+        if physical_id not in self._created_by_br or has_registry(self._events):
+            return False
+        return self._log.log.has_parts(0, ts, keys_of_ids([physical_id]).span, 1)
+
     def _is_only_source(self, restore: Restore, physical_id: int) -> bool:
         """Return whether the files lie above all else that the base has of a table or partition.
 
@@ -123,7 +137,7 @@ class RestoredTables:
         """
         log, first = self._log, restore.times.first
         if physical_id in self._created:
-            return True
+            return not self._was_replayed(physical_id, first)
         times = sorted((first, log.start_ts))
         return not (
             first < log.log.range.start_ts

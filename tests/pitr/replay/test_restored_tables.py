@@ -179,6 +179,17 @@ def test_a_point_restore_without_its_list_stays_a_gap(scene):
     assert LOADED in scene.gaps()
 
 
+@pytest.mark.parametrize("replayed_at", [3, 7])
+@pytest.mark.parametrize("table_id", [NEW, 21], ids=["with files", "empty in the full backup"])
+def test_a_point_restore_without_any_record_is_known_by_its_old_commits(
+    scene, table_id, replayed_at
+):
+    scene.log.job(2, ddl_job(CREATE_TABLE, 21, 21, 13) | {"query": "/*from(br)*/"}, 16)
+    ingest(scene, table_id=table_id)
+    scene.write(NEW, 1, replayed_at)
+    assert LOADED in scene.gaps()
+
+
 @pytest.mark.parametrize(("table_id", "written_at"), [(PLAIN, 0), (BARE, 11)])
 def test_files_that_were_ingested_beside_older_rows_are_a_gap(tmp_path, table_id, written_at):
     scene = Scene(tmp_path)
