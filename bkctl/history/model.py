@@ -89,10 +89,12 @@ class HasGaps(Protocol):
     def unobserved(self, physical_id: int) -> str:
         """Return why the history may lack a table's transactions, or "" if it has them."""
 
-    def ingested(self, physical_id: int) -> str:
+    def ingested(self, physical_id: int, *, with_copied: bool = False) -> str:
         """Return the evidence that rows were ingested into a table, or "" if there is none.
 
         Ingested rows bypass transactions, so the results of `changed` are then inexact.
+        `with_copied` includes the rows of a restore that left its files in the log. They are known
+        as old values, but are not among the changes.
         """
 
 

@@ -214,7 +214,10 @@ def _admit_gaps(
         restore = "" if is_read or is_after_restore else table.describe_restore()
         if restore or not isinstance(history, HasGaps):
             return restore
-        return history.ingested(table.id) if is_read else history.unobserved(table.id)
+        if not is_read:
+            return history.unobserved(table.id)
+        # A transaction has no restored rows, and a restore of bkctl is reported above.
+        return history.ingested(table.id, with_copied=not (commits or table.loaded_until))
 
     reasons = {
         table.definitions[-1].info.full_name: (reason, keys_of_ids([table.id]))

@@ -234,7 +234,7 @@ class _NetHistory:
                 )
         return ""
 
-    def ingested(self, physical_id: int) -> str:
+    def ingested(self, physical_id: int, *, with_copied: bool = False) -> str:
         return ""  # Backups have ingested rows like any others.
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:

@@ -47,8 +47,10 @@ class JoinedHistory:
     def unobserved(self, physical_id: int) -> str:
         return self._earlier.unobserved(physical_id) if isinstance(self._earlier, HasGaps) else ""
 
-    def ingested(self, physical_id: int) -> str:
-        return self._earlier.ingested(physical_id) if isinstance(self._earlier, HasGaps) else ""
+    def ingested(self, physical_id: int, *, with_copied: bool = False) -> str:
+        if not isinstance(self._earlier, HasGaps):
+            return ""
+        return self._earlier.ingested(physical_id, with_copied=with_copied)
 
     def expect(self, ranges: Sequence[KeyRange]) -> None:
         for each in (self._earlier, self._later):

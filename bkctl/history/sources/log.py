@@ -78,6 +78,7 @@ if TYPE_CHECKING:
 _MARK_SUFFIX = encode(UNDO_MARK.encode())
 # For a listing, the older commits of a table are all read only if they are in fewer parts.
 _MOST_AUDITED_PARTS = 100
+_COPIED = "a restore loaded it in the time range; use bkctl export to get those rows"
 _DAMAGED = "the row's old values are unknown, because corrupt files were skipped"
 _NOT_IN_BASE = "the row's old values are unknown, because the base backup does not have them"
 _UNPROVEN = (
@@ -324,9 +325,15 @@ class _LogHistory:
         keys = KeySet.of(KeyRange(each.prefix, each.end) for each in parts)
         return self._gaps.check_unread(self._comparable(keys), self._passes)
 
-    def ingested(self, physical_id: int) -> str:
+    def ingested(self, physical_id: int, *, with_copied: bool = False) -> str:
         loads = (each for each in self._gaps.loads(physical_id) if each.ts > self.start_ts)
-        return next((each.evidence for each in loads), self._ingested.get(physical_id, ""))
+        found = next((each.evidence for each in loads), self._ingested.get(physical_id, ""))
+        if found or not with_copied:
+            return found
+        files = self._log.ingested(self.start_ts, self.end_ts).within(
+            keys_of_ids([physical_id]).span
+        )
+        return _COPIED if files else ""
 
     def schemas(self, needed: Needed = ALL_TABLES) -> Schemas:
         return self._schemas.databases, self._schemas.all_tables(needed)

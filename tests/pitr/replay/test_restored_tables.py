@@ -237,6 +237,14 @@ def test_the_files_have_the_old_values_and_no_changes(scene):
             assert {key[-1]: value for key, value in pairs} == RESTORED
 
 
+@pytest.mark.parametrize(("start_ts", "code"), [(11, 8), (END, 0)])
+def test_a_listing_says_that_it_lacks_the_restored_rows(scene, start_ts, code):
+    ingest(scene)
+    source = "--storage", scene.folder / "repo", "--log", scene.log.finish(END_TS)
+    done = bkctl("changes", "--filter", "shop.new", "--start-ts", start_ts, *source)
+    assert (done.code, "a restore loaded it" in done.stderr) == (code, bool(code)), done.stderr
+
+
 def later(scene: Scene, name: str, end_ts: int, handles: dict[int, int]) -> None:
     own = {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 2, 2: 2}, NEW: handles}
     scene.backup(name, end_ts, own, (FULL, PLAIN, EMPTY, BARE, NEW))
