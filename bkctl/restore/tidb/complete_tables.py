@@ -26,7 +26,7 @@ from bkctl.tidb.schema import repair_statements as repair
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.partial_indexes import NO_INDEX
 from bkctl.tidb.schema.table_info import Index, Name, Table
-from bkctl.user_data import private
+from bkctl.user_data import private, unmarked
 
 _DUPLICATE_ENTRY, _UNKNOWN_INDEX, _NEEDS_FAST_CHECK = 1062, 1176, 8273
 _OTHER_VALUES = (8134, 8223)  # An index entry differs from its row.
@@ -78,7 +78,6 @@ class TableCompleter:
         self._checks_indexes, self._counts_rows = checks_indexes, counts_rows
         self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
         self._is_replicated = is_replicated
-        self._unchecked: set[TableName] = set()
         self.changed: list[str] = []
         self.check_seconds = 0.0
         self.counters: dict[TableName, Table] = {}
@@ -97,7 +96,7 @@ class TableCompleter:
         success. `has_doubted_counters` means that the backup's ID counters may be wrong.
         `children` are the foreign keys by which live tables refer to it.
         """
-        is_checked = record.stage >= Stage.CHECKED
+        is_checked, known = record.stage >= Stage.CHECKED and not record.findings, len(self.changed)
         try:
             if not is_checked:
                 with self._sql.in_zone(self._zone_of_rebuild(each, record)):
@@ -105,7 +104,8 @@ class TableCompleter:
             if problem := self._problem_with(each, record.rows, is_checked=is_checked):
                 return problem
             with self._checkpoint.changing():
-                if self._checks_indexes and each.new_name not in self._unchecked:
+                record.findings = tuple(map(unmarked, self.changed[known:]))
+                if self._checks_indexes and not record.findings:
                     record.stage = Stage.CHECKED
                 record.keep_notes(self._tables.notes[each.new_name])
             if not each.table.temp_table_type:
@@ -242,7 +242,6 @@ class TableCompleter:
         try:
             yield
         except LimitError as e:
-            self._unchecked.add(each.new_name)
             self.changed.append(
                 f"table {each.display_name} is restored, but TiDB has not checked {what}, because "
                 f"{e}. Then run: {private(statement)}"

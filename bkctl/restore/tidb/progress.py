@@ -60,6 +60,7 @@ class TableProgress(Struct, omit_defaults=True):
     - `targets`: their sums for each global index, by its ID in the backup, and for the rows as 0.
     - `ts`: no record of those slices has a later commit timestamp.
     - `notes`, `is_exact`: its notes from `NewTables`, and whether its unique indexes are unique.
+    - `findings`: what its last check has left to the user.
     - `is_logged`: whether it is written as transactions, and not ingested.
     - `is_in_place`: whether it is loaded under its final name.
     - `log_task`: the `id` of the log backup task whose storage gets its ingested files, or "".
@@ -84,6 +85,7 @@ class TableProgress(Struct, omit_defaults=True):
     is_in_place: bool = False
     log_task: str = ""
     is_in_log: bool = False
+    findings: tuple[str, ...] = ()
 
     def keep_notes(self, notes: Iterable[Message]) -> None:
         """Record a table's notes for a later run, without the marks of user data."""

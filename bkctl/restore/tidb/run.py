@@ -362,6 +362,8 @@ class _TableRestore:
         for name, record in self._records.items():
             tables.notes[name] += map(private, record.notes)
             self._taken_up += record.size
+            if name in tables.published:
+                self._changed += map(private, record.findings)
 
     def estimate(self) -> None:
         """Estimate each table's row count and size from backupmeta, for a dry run's report.
@@ -578,7 +580,8 @@ class _TableRestore:
                 self._problems[name] = "another client has truncated or replaced the table"
         self._set_statistics(completed)
         self._count_orphans([*children, *references_to_live_parents(self._tables)])
-        self._check_seconds, self._changed = completer.check_seconds, completer.changed
+        self._check_seconds = completer.check_seconds
+        self._changed += completer.changed
         for name, found in completed.items():
             if low := list(find_low_counters(completer.counters.get(name, found), found)):
                 self._problems.setdefault(name, "; ".join(low))

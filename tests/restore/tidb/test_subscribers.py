@@ -8,6 +8,7 @@ from bkctl.clients.kv import one_phase
 from bkctl.errors import ClusterError, UsageError
 from bkctl.restore.tidb import complete_tables, load_methods, set_statistics
 from bkctl.restore.tidb import load as insert
+from bkctl.restore.tidb.publish_tables import publish
 from tests.support.fake_cluster import writing
 from tests.support.fake_cluster.importing import ImportService
 from tests.support.fake_cluster.sql import SqlProblem
@@ -342,6 +343,24 @@ def test_a_check_that_a_limit_stops_is_left_to_the_user(site, code, message, lim
     assert limit in done.stderr
     assert "run: ADMIN CHECK TABLE `shop`.`orders`" in done.stderr
     assert "failed TiDB's check" not in done.stderr
+
+
+@pytest.mark.parametrize("is_renamed", [False, True])
+def test_a_stopped_check_is_not_forgotten_by_a_resumed_run(site, monkeypatch, is_renamed):
+    def publish_and_die(*given, **named):
+        if is_renamed:
+            publish(*given, **named)
+        raise ClusterError("interrupted")
+
+    site.after("ADMIN CHECK", lambda: reject(8253))
+    with monkeypatch.context() as patch:
+        patch.setattr("bkctl.restore.tidb.run.publish", publish_and_die)
+        assert site.restore().code == 1
+    site.sql.answer = site.tidb.answer
+    done = site.restore("--resume")
+    expected = (8, 1, True) if is_renamed else (0, 2, False)
+    is_told = "run: ADMIN CHECK TABLE `shop`.`orders`" in done.stderr
+    assert (done.code, len(site.statements("ADMIN CHECK")), is_told) == expected, done.stderr
 
 
 def test_a_limit_on_a_needed_statement_is_named_and_the_restore_resumes(site):
