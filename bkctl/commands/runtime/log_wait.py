@@ -89,7 +89,9 @@ def _idle_state(found: LogBackup, endpoints: str | None, tls: Tls | None) -> str
     from bkctl.clients.pd import PdClient
 
     with PdClient(endpoints, tls) as pd:
-        return read_idle_state(pd, found.task_start_ts) if pd.cluster_id == found.cluster_id else ""
+        if pd.cluster_id != found.cluster_id:
+            return ""
+        return read_idle_state(pd, found.task_start_ts, found.range.end_ts)
 
 
 def _refusal(found: LogBackup, ts: int, parameter: str, why: str) -> UsageError:

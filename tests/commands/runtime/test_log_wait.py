@@ -73,6 +73,8 @@ def test_the_cluster_knows_whether_its_task_runs(tmp_path):
     task = {b"/tidb/br-stream/info/a": b"\x10\x05", b"/tidb/br-stream/ranges/a/t": b"u"}
     with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
         cluster.placement.etcd = task
-        assert (read_idle_state(pd, 5), read_idle_state(pd, 4)) == ("", "stopped")
+        own, restarted, earlier, later = (5, 9), (2, 9), (2, 4), (6, 9)
+        states = [read_idle_state(pd, *log) for log in (own, restarted, earlier, later)]
+        assert states == ["", "", "stopped", "stopped"]
         cluster.placement.etcd = task | {b"/tidb/br-stream/pause/a": b""}
-        assert read_idle_state(pd, 5) == "paused"
+        assert read_idle_state(pd, *own) == "paused"
