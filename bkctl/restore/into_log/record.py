@@ -114,10 +114,14 @@ class LogRecord:
             return None
         return {each.upstream for each in stored.rewritten_tables} if stored.finished else None
 
-    def begin(self, ids: Iterable[int], wait: Callable[[float], None]) -> None:
-        """Announce that the tables and partitions `ids` are being loaded. This can be repeated."""
+    def begin(self, wait: Callable[[float], None]) -> None:
+        """Announce the restore. This can be repeated.
+
+        The record names no table yet. If it is never finished, readers would take such a table for
+        one that is still being loaded, also after the next full backup.
+        """
         # br fails at a migration whose record is missing, so the record comes first.
-        self._storage.write(self._name, self._without_files(ids, 0))
+        self._storage.write(self._name, self._without_files((), 0))
         name_restore(self._spec, self._name, str(self._id.uuid), wait)
 
     def copy_of(self, label: str) -> RangeCopy:

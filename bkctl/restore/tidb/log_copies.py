@@ -107,14 +107,13 @@ class LogCopies:
     def begin(self, created: Mapping[TableName, Table], checkpoint: Checkpoint[Progress]) -> None:
         """Write the unfinished record for the `created` tables, before any of them is loaded."""
         progress, pd = self._progress, self._stores.pd
-        tables = [created[name] for name in self._pending if name in created]
-        if self.spec is None or not (tables or progress.log_record):
+        if self.spec is None or not (self._pending.keys() & created.keys() or progress.log_record):
             return
         if progress.log_record is None:
             progress.log_record, progress.log_task = RecordId(pd.tso(), uuid.uuid4()), self.task_id
             checkpoint.save()
         self._record = LogRecord(self.spec, progress.log_record)
-        self._record.begin((id for each in tables for id in physical_ids(each)), pd.wait)
+        self._record.begin(pd.wait)
 
     def copy_of(self, table: TableProgress, number: int) -> RangeCopy | None:
         """Return the place in the log for a table's key range `number`, if it needs one."""

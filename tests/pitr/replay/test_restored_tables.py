@@ -210,6 +210,8 @@ def test_a_table_under_the_temporary_name_of_bkctl_is_read(tmp_path):
     scene = Scene(tmp_path)
     scene.create("CREATE TABLE `new_restoring_abcdef_1`")
     assert "bkctl restore --tidb loaded" in scene.gaps()
+    restore(scene.log.folder, 18, 0, [], uuid=2)
+    assert "bkctl restore --tidb loaded" in scene.gaps()
     ingest(scene, 20, shift=0)
     assert rows(scene) == RESTORED
 

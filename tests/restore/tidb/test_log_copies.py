@@ -16,10 +16,13 @@ from bkctl.codec.proto.backup_pb2 import BackupMeta
 from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs, Migration
 from bkctl.codec.proto.log_task_pb2 import StreamBackupTaskInfo
 from bkctl.errors import ClusterError, StorageError
+from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.pitr.log.backup import open_log
 from bkctl.restore.into_log import migrations
 from bkctl.restore.into_log.task_storage import TaskStorageFinder
 from bkctl.restore.tidb import log_copies
 from bkctl.storage.br_folder import BrFolder
+from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_backend, parse_storage
 from tests.restore.tidb.test_subscribers import site
 from tests.storage.clouds import url_of
@@ -210,6 +213,18 @@ def test_a_table_whose_files_the_log_has_lost_needs_attention(site, log, monkeyp
     assert (done.code, "take a full backup" in done.stderr) == (8, True)
     (record,) = log.records()
     assert (record.finished, [*record.files], [*record.rewritten_tables]) == (True, [], [])
+
+
+def test_a_record_that_stays_unfinished_does_not_outweigh_the_next_backup(site, log, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(log_copies.LogRecord, "finish", fail)
+        assert site.restore().code == 1
+    log.start(start_ts=7)
+    done = site.restore("--resume")
+    assert (done.code, "take a full backup" in done.stderr) == (8, True)
+    with LocalStorage(log.folder) as storage:
+        (left,) = open_log(storage).restores
+    assert (left.times.last, left.table_ids) == (MAX_TS, set())
 
 
 def test_a_task_that_is_replaced_during_the_restore_needs_attention(site, log):
