@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from bkctl.errors import UsageError
 from bkctl.maintain.copy.backup import BackupCopy, CopyContext, WantedFile
-from bkctl.pitr.log.restores import DESCRIPTION_NAME
+from bkctl.pitr.log.restores import DESCRIPTION_NAME, RESTORES_FOLDER
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_LOCK, LOG_TRUNCATION_NAME
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME
@@ -28,6 +28,8 @@ from bkctl.verify.files.file import Finding
 _MAX_SMALL_FILE = 1 << 20
 # Nothing would ever release the copy of a running restore's lock.
 _LOCK = re.compile(f"{LOG_DATA_FOLDER}/{LOG_LOCK}")
+# `restore --tidb` deletes its lists of files as it finishes, possibly during the copy.
+_LIST = re.compile(rf"{RESTORES_FOLDER}/[^/]+/sst_files/\d+_[0-9a-f]+_\d+")
 
 
 class LogCopy:
@@ -69,7 +71,7 @@ class LogCopy:
                 self._source, self._source_dir, LOG_DATA_FOLDER
             ).items()
             if not name.startswith((f"{METADATA_FOLDER}/", f"{CHECKPOINT_FOLDER}/"))
-            and not _LOCK.fullmatch(name)
+            and not (_LOCK.fullmatch(name) or _LIST.fullmatch(name))
         }
         self.files, self.size = len(data) + len(metadata), sum((data | metadata).values())
         if not self._target_dir.is_complete() and self._target_dir.list_files():

@@ -27,6 +27,7 @@ from bkctl.storage.url import open_backend, parse_storage
 from tests.restore.tidb.test_subscribers import site
 from tests.storage.clouds import url_of
 from tests.storage.servers import s3_server
+from tests.support.console import bkctl
 from tests.support.fake_cluster import importing
 from tests.support.restore.subscribers import LOG, feed
 from tests.support.restore.tables import expected_orders, made
@@ -225,6 +226,17 @@ def test_a_record_that_stays_unfinished_does_not_outweigh_the_next_backup(site, 
     with LocalStorage(log.folder) as storage:
         (left,) = open_log(storage).restores
     assert (left.times.last, left.table_ids) == (MAX_TS, set())
+
+
+def test_a_copy_of_the_log_does_without_what_a_running_restore_will_delete(site, log, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(log_copies.LogRecord, "finish", fail)
+        assert site.restore().code == 1
+    done = bkctl("copy", log.folder, copy := log.folder.parent / "copy")
+    assert done.code == 0, done.stderr
+    copied = {each.name for each in copy.rglob("sst_files/*")}
+    assert site.restore("--resume").code == 0
+    assert copied == {each.name for each in log.folder.rglob("sst_files/*")} != set()
 
 
 def test_a_task_that_is_replaced_during_the_restore_needs_attention(site, log):
