@@ -19,13 +19,16 @@ from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.scratch import scratch_cipher
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.schema.restore_marks import LoadedTables
 from bkctl.tidb.tablecodec import TablePart
 from tests.support.br.archives import BrArchive
 from tests.support.br.log_migrations import compact, migrate, point_restore, restore
 from tests.support.br.table_backups import CREATE_TABLE, ddl_job, row_key
 from tests.support.console import bkctl
 from tests.support.handmade_backups import put
+from tests.support.pitr import scenes
 from tests.support.pitr.scenes import BARE, EMPTY, END_TS, FULL, NEW, PLAIN, Scene
+from tests.tidb.made import column, row_v2
 
 START, END, SHIFT = 12, 30, 3
 LONG = b"long" * 100
@@ -245,6 +248,26 @@ def test_a_listing_says_that_it_lacks_the_restored_rows(scene, start_ts, code):
     source = "--storage", scene.folder / "repo", "--log", scene.log.finish(END_TS)
     done = bkctl("changes", "--filter", "shop.new", "--start-ts", start_ts, *source)
     assert (done.code, "a restore loaded it" in done.stderr) == (code, bool(code)), done.stderr
+
+
+@pytest.mark.parametrize("selection", [("--txn", 50), ("--start-ts", 45, "--end-ts", 60)])
+def test_an_undo_returns_to_the_rows_that_bkctl_has_ingested(tmp_path, monkeypatch, selection):
+    plain = scenes.definition
+    columns = {"cols": [column(1, "v") | {"state": 5}], "index_info": None}
+    monkeypatch.setattr(scenes, "definition", lambda id: plain(id) | columns)
+    scene, keys = Scene(tmp_path), [row_key(NEW, n) for n in (1, 2, 3)]
+    scene.create("CREATE TABLE `new_restoring_abcdef_1`")
+    files = BrArchive(tmp_path / "restored")
+    writes = [put(key, 21, row_v2({1: b"loaded%d" % key[-1]}), 21) for key in keys]
+    files.add("write", writes, (keys[0], keys[-1] + b"\0"))
+    restore(scene.log.folder, 20, END, [NEW], backup=files)
+    scene.log.put(*LoadedTables(32, 4, (NEW,), is_finished=True).pair, 32, 33)
+    scene.log.put(keys[0], row_v2({1: b"wrong"}), 50, 51)
+    scene.log.delete(keys[1], 50, 51)
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS)
+    done = bkctl("undo", "--filter", "shop.new", *selection, *source)
+    assert (done.code, "warning" in done.stderr) == (0, False), done.stderr
+    assert [f"'loaded{n}'" in done.stdout for n in (1, 2, 3)] == [True, True, False]
 
 
 def later(scene: Scene, name: str, end_ts: int, handles: dict[int, int]) -> None:
