@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeySet
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.backup import encoded_range
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import has_meta_keys
@@ -35,6 +36,7 @@ from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, table_of
 
@@ -84,14 +86,18 @@ class BackupPair:
             in_base = self._base.coverage.complete_keys
             keys |= META_KEYS if self._replayed.br_tables else META_KEYS & in_base
         keys &= self._later.coverage.complete_keys
-        # It has an unknown part of the rows of a restore that was running.
-        running = (
-            e for e in self.log.log.restores if e.files and e.times.first <= self._later.end_ts
-        )
-        keys -= keys_of_ids(
-            id for e in running if e.times.last > self.log.end_ts for id in e.table_ids
-        )
+        keys -= keys_of_ids(self._being_restored())
         return keys - KeySet.of(each.keys for each in self._later.uncertain(keys))
+
+    def _being_restored(self) -> Iterator[int]:
+        """Yield the tables and partitions of whose restored rows the later backup has a part."""
+        begun = (e for e in self.log.log.restores if e.times.first <= self._later.end_ts)
+        running = [each for each in begun if each.times.last > self.log.end_ts]
+        yield from (id for each in running if each.files for id in each.table_ids)
+        if any(each.times.last == MAX_TS for each in running):
+            # An unfinished record of bkctl names no table.
+            own = (e for e in self.tables if not e.problem and TEMPORARY_SUFFIX.search(e.name))
+            yield from (id for table in own for id in table.physical_ids)
 
     def certainty(self, keys: KeySet) -> Certainty:
         """Return the limits of comparing `keys`, which are `comparable`."""

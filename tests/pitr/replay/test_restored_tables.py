@@ -288,6 +288,18 @@ def test_a_later_backup_shows_a_loss_only_if_there_is_one(scene):
     assert "the later backup last has rows" in scene.gaps(80)
 
 
+def test_two_backups_during_a_load_of_bkctl_show_no_loss(tmp_path, monkeypatch):
+    monkeypatch.setitem(scenes.NAMES, NEW, "new_restoring_abcdef_1")
+    scene = Scene(tmp_path)
+    scene.create("CREATE TABLE `new_restoring_abcdef_1`")
+    restore(scene.log.folder, 20, 0, [])
+    later(scene, "during", 40, {1: 25})
+    later(scene, "later", 60, {1: 25, 2: 50})
+    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS)
+    done = bkctl("verify", "--all", *source)
+    assert done.code == 0, done.stdout + done.stderr
+
+
 @pytest.mark.parametrize("family", ["write", "default"])
 @pytest.mark.parametrize("damage", ["missing", "flipped", "swapped"])
 def test_a_damaged_file_is_never_delivered(scene, family, damage):
