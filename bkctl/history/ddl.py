@@ -11,7 +11,7 @@ from bkctl.errors import CorruptionError
 from bkctl.history.model import History
 from bkctl.history.schemas import PhysicalTable
 from bkctl.process.phases import phase
-from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE, REFRESH_META, DdlJob
+from bkctl.tidb.schema.ddl_jobs import ALTER_TABLE_MODE, HISTORY, REFRESH_META, DdlJob
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import hash_range
 
@@ -49,7 +49,7 @@ def list_ddl(
         return sorted(set(_net_effects(history, tables)))
     names = {each.info.id: each.info.full_name for table in tables for each in table.definitions}
     found = []
-    for each in history.changed(*hash_range(b"DDLJobHistory")):
+    for each in history.changed(*hash_range(HISTORY)):
         for version in each.versions:
             if version.value is None or version.is_lock:
                 continue

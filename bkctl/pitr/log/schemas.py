@@ -20,7 +20,7 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import replay_start
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in, tables_named_in
-from bkctl.tidb.schema.ddl_jobs import DdlJob, decode_jobs
+from bkctl.tidb.schema.ddl_jobs import HISTORY, DdlJob, decode_jobs
 from bkctl.tidb.schema.meta_reader import Records, SchemaReader, TableInfo, to_json
 from bkctl.tidb.tablecodec import POLICIES, SCHEMAS, SCHEMAS_END, hash_range
 
@@ -44,7 +44,7 @@ def finished_jobs(
     """
     found = [
         FinishedJob(version.commit_ts, job)
-        for version in log.versions(after_ts, through_ts, *hash_range(b"DDLJobHistory"), work_dir)
+        for version in log.versions(after_ts, through_ts, *hash_range(HISTORY), work_dir)
         if version.value is not None
         for job in decode_jobs(version.value, log.where)
     ]

@@ -18,32 +18,28 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import count, islice
 
-import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient
 from bkctl.codec.duration import parse_duration_ms
 from bkctl.codec.tso import parse_timestamp, physical_ms
-from bkctl.errors import BkctlError, CancelledError, CorruptionError
+from bkctl.errors import BkctlError, CancelledError
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.model import Flashback, Flashbacks
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.ddl_jobs import DROP_SCHEMA, RECOVER_TABLE, DdlJob
-from bkctl.tidb.schema.meta_reader import DatabaseInfo, Records, SchemaReader, TableInfo
-from bkctl.tidb.tablecodec import hash_range, string_key
+from bkctl.tidb.schema.ddl_jobs import DROP_SCHEMA, DROP_TABLE, RECOVER_TABLE, TRUNCATE_TABLE
+from bkctl.tidb.schema.drop_jobs import HistoryJob, jobs_newest_first
+from bkctl.tidb.schema.meta_reader import DatabaseInfo, SchemaReader, TableInfo
 
 MOST_STATEMENTS = 20
 """The number of DROP and TRUNCATE statements that are examined. Others are only counted."""
 MOST_JOBS, MOST_SECONDS = 20_000, 10.0
 """The limits of the search in the DDL history, which matter if GC is far behind."""
 
-_DROP_TABLE, _TRUNCATE_TABLE = 4, 11
-_FIRST_IDS, _BATCH_JOBS = 32, 256
 _LEAST_LIFE_MS = 600_000
 _MAX_NAME = 64
 _GC_QUERY = (
@@ -55,19 +51,10 @@ _ADD_SAFE_POINT = (
 )
 
 
-class _Job(DdlJob, frozen=True):
-    id: int = 0
-    schema_name: str = ""
-    table_name: str = ""
-
-
-_DECODER = msgspec.json.Decoder(_Job)
-
-
 class _Drop(Struct, frozen=True):
     """A job that removed selected `tables`. It `is_hidden` by a later job for the same name."""
 
-    job: _Job
+    job: HistoryJob
     is_hidden: bool
     tables: list[ChosenTable]
 
@@ -111,26 +98,6 @@ def find_flashbacks(
         raise
     except BkctlError as e:
         return Flashbacks(obstacle=str(e))
-
-
-def _jobs_newest_first(records: Records, after_id: int) -> Iterator[_Job]:
-    """Yield the finished DDL jobs with IDs above `after_id`. Jobs and tables share one counter."""
-    key = string_key(b"NextGlobalID")
-    try:
-        end = 1 + max((int(value) for _, value in records(key, key + b"\0")), default=0)
-        width = _FIRST_IDS
-        while end > after_id:
-            start = max(after_id, end - width)
-            keys = hash_range(b"DDLJobHistory", start.to_bytes(8), end.to_bytes(8))
-            found = islice(records(*keys), _BATCH_JOBS + 1)
-            jobs = [replace(_DECODER.decode(value), query="") for _, value in found]
-            if len(jobs) > _BATCH_JOBS:  # The width has grown in a gap between the IDs.
-                width = (end - start) // 4
-                continue
-            yield from reversed(jobs)
-            end, width = start, width * 2 if len(jobs) < _BATCH_JOBS // 2 else width
-    except (ValueError, RecursionError, msgspec.MsgspecError) as e:
-        raise CorruptionError(f"TiDB's DDL history is invalid ({e})") from None
 
 
 class _Schemas:
@@ -192,12 +159,12 @@ class _Search:
         deadline = time.monotonic() + MOST_SECONDS
         sources = set(map(_database_id, self._missing.values()))
         later: set[tuple[int, str]] = set()
-        jobs = _jobs_newest_first(self._live.reader.records, min(self._missing))
+        jobs = jobs_newest_first(self._live.reader.records, min(self._missing))
         for job in islice(jobs, MOST_JOBS):
             if job.start_ts < safe_point:  # TiDB's own search ends here too.
                 return ""
-            if job.type in (_DROP_TABLE, _TRUNCATE_TABLE):
-                name = job.schema_id, _table_name(job)
+            if job.type in (DROP_TABLE, TRUNCATE_TABLE):
+                name = job.schema_id, job.table.lower()
                 if job.has_succeeded and (table := self._missing.pop(job.table_id, None)):
                     self._drops.append(_Drop(job, name in later, [table]))
                 later.add(name)
@@ -317,11 +284,6 @@ def _free_name(name: str, used: Collection[str], word: str = "flashback") -> str
 
 def _to(name: str, new_name: str) -> str:
     return "" if new_name == name else f" TO {quoted(new_name)}"
-
-
-def _table_name(job: _Job) -> str:
-    table = job.outcome.table if job.outcome else None
-    return (table.name.text if table else job.table_name).lower()
 
 
 def _database_id(each: ChosenTable) -> int:

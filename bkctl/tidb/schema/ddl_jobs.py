@@ -6,6 +6,9 @@ an incremental backup. The type numbers are those of TiDB's `model.ActionType`.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import msgspec
 from msgspec import Struct, field
 
@@ -14,11 +17,13 @@ from bkctl.tidb.schema.table_info_header import TableHead
 
 DROP_SCHEMA, RECOVER_TABLE, EXCHANGE_PARTITION, RECOVER_SCHEMA = 2, 25, 42, 63
 ALTER_TABLE_MODE, REFRESH_META = 75, 76
-_TRUNCATE_TABLE, _REORGANIZE_PARTITION = 11, 64
+DROP_TABLE, TRUNCATE_TABLE, _REORGANIZE_PARTITION = 4, 11, 64
+HISTORY = b"DDLJobHistory"
+"""The meta hash of the finished jobs. Its fields are their IDs."""
 # CREATE TABLE, VIEW and SEQUENCE, and the batch form that br uses.
 _CREATE = frozenset({3, 21, 34, 60})
 # DROP TABLE, VIEW and SEQUENCE.
-_DROP = frozenset({4, 24, 36})
+_DROP = frozenset({DROP_TABLE, 24, 36})
 # PARTITION BY and REMOVE PARTITIONING copy all rows into a table with a new ID.
 _REPARTITION = frozenset({71, 72})
 # ADD INDEX, MODIFY COLUMN, ADD PRIMARY KEY, and several changes in one statement.
@@ -32,6 +37,7 @@ _TRANSACTIONAL = frozenset({1, 3})
 class _Outcome(Struct, frozen=True):
     table: TableHead | None = field(default=None, name="TableInfo")
     tables: list[TableHead] | None = field(default=None, name="MultipleTableInfos")
+    finished_ts: int = field(default=0, name="FinishedTS")
 
 
 class _Backfill(Struct, frozen=True):
@@ -76,10 +82,15 @@ class DdlJob(Struct, frozen=True):
         return {self.type, *(each.type for each in steps)}
 
     @property
+    def tables(self) -> list[TableHead]:
+        """The tables that the DDL job has affected, as they are after it."""
+        outcome = self.outcome or _Outcome()
+        return [table for table in (outcome.table, *(outcome.tables or ())) if table]
+
+    @property
     def resulting_ids(self) -> set[int]:
         """The table and partition IDs that the tables affected by this DDL job have after it."""
-        outcome = self.outcome or _Outcome()
-        tables = [table for table in (outcome.table, *(outcome.tables or ())) if table]
+        tables = self.tables
         return {table.id for table in tables} | {
             partition.id for table in tables for partition in table.partitions
         }
@@ -87,12 +98,12 @@ class DdlJob(Struct, frozen=True):
     @property
     def creates_tables(self) -> bool:
         """Whether the DDL job assigns new table and partition IDs, as CREATE and TRUNCATE do."""
-        return self.type in _CREATE | _REPARTITION or self.type == _TRUNCATE_TABLE
+        return self.type in _CREATE | _REPARTITION or self.type == TRUNCATE_TABLE
 
     @property
     def retires_table(self) -> bool:
         """Whether the DDL job takes the ID `table_id` out of use, as DROP TABLE does."""
-        return self.type in _DROP | _REPARTITION or self.type == _TRUNCATE_TABLE
+        return self.type in _DROP | _REPARTITION or self.type == TRUNCATE_TABLE
 
     @property
     def backfills_rows(self) -> bool:
@@ -117,13 +128,20 @@ def decode_jobs(data: bytes, source: str) -> list[DdlJob]:
 
     Raise CorruptionError if it is invalid. `source` names the data in that error.
     """
-    try:
+    with decoding_jobs(source):
         decoded = _DECODER.decode(data)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
+    return [decoded] if isinstance(decoded, DdlJob) else decoded or []
+
+
+@contextmanager
+def decoding_jobs(source: str) -> Iterator[None]:
+    """Turn the errors of a block that decodes the jobs of `source` into CorruptionError."""
+    try:
+        yield
+    except (msgspec.MsgspecError, RecursionError, ValueError) as e:
         raise CorruptionError(
             f"{source}: cannot read TiDB's DDL history: invalid DDL job ({e})"
         ) from None
-    return [decoded] if isinstance(decoded, DdlJob) else decoded or []
 
 
 _DECODER: msgspec.json.Decoder[DdlJob | list[DdlJob] | None] = msgspec.json.Decoder(

@@ -6,28 +6,36 @@ onTruncateTablePartition in TiDB's ddl package.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.tso import compose, format_ts
-from bkctl.errors import CorruptionError
-from bkctl.tidb.schema.ddl_jobs import DROP_SCHEMA, DdlJob
+from bkctl.tidb.schema.ddl_jobs import (
+    DROP_SCHEMA,
+    DROP_TABLE,
+    HISTORY,
+    TRUNCATE_TABLE,
+    DdlJob,
+    decoding_jobs,
+)
 from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
-from bkctl.tidb.schema.table_info_header import TableHead
+from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import hash_range
+from bkctl.tidb.tablecodec import hash_range, string_key
 from bkctl.user_data import private
 
 DAY = compose(86_400_000)
-HISTORY = b"DDLJobHistory"
-"""The meta hash of the finished jobs. Its fields are their IDs."""
-_DROP_PARTITION, _TRUNCATE_TABLE, _TRUNCATE_PARTITION = 20, 11, 23
+_FIRST_IDS, _BATCH_JOBS = 32, 256
+_NO_ARGUMENTS = msgspec.Raw(b"null")
+_DROP_PARTITION, _TRUNCATE_PARTITION = 20, 23
 _KINDS = {
     DROP_SCHEMA: "DROP DATABASE",
-    4: "DROP TABLE",
-    _TRUNCATE_TABLE: "TRUNCATE TABLE",
+    DROP_TABLE: "DROP TABLE",
+    TRUNCATE_TABLE: "TRUNCATE TABLE",
     _DROP_PARTITION: "DROP PARTITION",
     _TRUNCATE_PARTITION: "TRUNCATE PARTITION",
     24: "DROP VIEW",
@@ -35,25 +43,44 @@ _KINDS = {
 }
 
 
-class _Outcome(Struct, frozen=True):
-    table: TableHead | None = field(default=None, name="TableInfo")
-    tables: list[TableHead] | None = field(default=None, name="MultipleTableInfos")
-    finished_ts: int = field(default=0, name="FinishedTS")
+class HistoryJob(DdlJob, frozen=True):
+    """A finished job with what a DROP or TRUNCATE needs. `real_start_ts` is its first step's."""
 
-
-class _Job(Struct, frozen=True):
     id: int = 0
-    type: int = 0
-    state: int = 0
-    schema_id: int = 0
-    table_id: int = 0
     schema_name: str = ""
     table_name: str = ""
-    start_ts: int = 0
     real_start_ts: int = 0
-    query: str = ""
-    binlog: _Outcome | None = None
-    raw_args: msgspec.Raw = msgspec.Raw(b"null")
+    raw_args: msgspec.Raw = _NO_ARGUMENTS
+
+    @property
+    def table(self) -> str:
+        """The name of the job's table, or "" for a database."""
+        table = self.outcome.table if self.outcome else None
+        return table.name.text if table else self.table_name
+
+
+_DECODER = msgspec.json.Decoder(HistoryJob)
+
+
+def jobs_newest_first(records: Records, after_id: int) -> Iterator[HistoryJob]:
+    """Yield a cluster's finished jobs above `after_id`, without their statements and arguments.
+
+    Jobs and tables get their IDs from one counter.
+    """
+    key = string_key(b"NextGlobalID")
+    with decoding_jobs("the cluster"):
+        end = 1 + max((int(value) for _, value in records(key, key + b"\0")), default=0)
+        width = _FIRST_IDS
+        while end > after_id:
+            start = max(after_id, end - width)
+            keys = hash_range(HISTORY, start.to_bytes(8), end.to_bytes(8))
+            found = (_DECODER.decode(value) for _, value in islice(records(*keys), _BATCH_JOBS + 1))
+            jobs = [replace(each, query="", raw_args=_NO_ARGUMENTS) for each in found]
+            if len(jobs) > _BATCH_JOBS:  # The width has grown in a gap between the IDs.
+                width = (end - start) // 4
+                continue
+            yield from reversed(jobs)
+            end, width = start, width * 2 if len(jobs) < _BATCH_JOBS // 2 else width
 
 
 class _OldIds(Struct, frozen=True):
@@ -95,7 +122,7 @@ class Drop(Struct, frozen=True):
     @property
     def removes_name(self) -> bool:
         """Whether no table has the name after the job."""
-        return not self.is_of_partitions and self.type != _TRUNCATE_TABLE
+        return not self.is_of_partitions and self.type != TRUNCATE_TABLE
 
     @property
     def name(self) -> str:
@@ -121,12 +148,8 @@ class DropJobs:
     def read(self, jobs: Iterable[bytes], end_ts: int, source: str) -> None:
         """Add the JSON `jobs` of a history that ends at `end_ts`, or raise CorruptionError."""
         for data in jobs:
-            try:
-                self._add(msgspec.json.decode(data, type=_Job), end_ts)
-            except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as e:
-                raise CorruptionError(
-                    f"{source}: cannot read TiDB's DDL history: invalid DDL job ({e})"
-                ) from None
+            with decoding_jobs(source):
+                self._add(_DECODER.decode(data), end_ts)
 
     @property
     def later_keys(self) -> tuple[bytes, bytes]:
@@ -140,17 +163,16 @@ class DropJobs:
         """Return the drops of all tables and databases, in reverse order of their first steps."""
         return sorted(self._drops.values(), key=lambda each: each.intact_ts, reverse=True)
 
-    def _add(self, job: _Job, end_ts: int) -> None:
-        self.has_jobs, outcome = True, job.binlog or _Outcome()
+    def _add(self, job: HistoryJob, end_ts: int) -> None:
+        self.has_jobs = True
         if job.start_ts < end_ts - DAY:
             self._settled_id = max(self._settled_id, job.id)
-        if not DdlJob(job.type, job.state).has_succeeded:
+        if not job.has_succeeded:
             return
-        for table in filter(None, (outcome.table, *(outcome.tables or ()))):
+        for table in job.tables:
             if self.wanted.takes(job.schema_name, table.name.text):
                 self.named_ids.add(table.id)
-        name = job.table_name or (outcome.table.name.text if outcome.table else "")
-        if job.type not in _KINDS or TEMPORARY_SUFFIX.search(name):
+        if job.type not in _KINDS or TEMPORARY_SUFFIX.search(job.table):
             return
         has_list = job.type in (DROP_SCHEMA, _DROP_PARTITION, _TRUNCATE_PARTITION)
         intact_ts = job.real_start_ts or job.start_ts
@@ -159,13 +181,13 @@ class DropJobs:
             job.schema_id,
             job.schema_name,
             job.table_id,
-            name,
+            job.table,
             frozenset(_old_ids(job.raw_args) if has_list else [job.table_id]),
-            outcome.table.id if outcome.table else 0,
+            next((each.id for each in job.tables), 0) if job.table else 0,
             job.query,
             job.start_ts,
             intact_ts,
-            max(intact_ts, outcome.finished_ts),
+            max(intact_ts, job.outcome.finished_ts if job.outcome else 0),
         )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import Struct, field, structs
 
+from bkctl.tidb.schema.ddl_jobs import HISTORY
 from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.schema.table_info_header import TableHead
 from bkctl.tidb.tablecodec import hash_range
@@ -65,7 +66,7 @@ def read_attributes(records: Records, report: Callable[[str], None]) -> dict[int
     that cannot be interpreted.
     """
     found: dict[int, Attributes] = {}
-    for _, value in records(*hash_range(b"DDLJobHistory")):
+    for _, value in records(*hash_range(HISTORY)):
         # A job's own type precedes any other. Most jobs are skipped without being parsed.
         match = _JOB_TYPE.search(value)
         kind = int(match[1]) if match else 0

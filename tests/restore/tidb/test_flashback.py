@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from bkctl.restore.tidb import flashback
+from bkctl.tidb.schema.drop_jobs import jobs_newest_first
 from bkctl.tidb.tablecodec import string_key
 from examples.tikv_store import TikvStore
 from tests.support.br.log_writer import LogWriter
@@ -196,6 +196,6 @@ def test_the_newest_of_a_million_jobs_are_read_without_the_others(gap):
             read.append(number)
             yield b"", b'{"id": %d, "type": 3}' % number
 
-    jobs = flashback._jobs_newest_first(records, 1)
+    jobs = jobs_newest_first(records, 1)
     assert [next(jobs).id for _ in range(1000)] == list(range(1_000_000, 999_000, -1))
     assert len(read) < (10_000 if gap else 1300)

@@ -22,7 +22,8 @@ from bkctl.pitr.log.schemas import has_meta_keys
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_search import TableSearch, jobs_in_history_table
 from bkctl.storage.base import Storage
-from bkctl.tidb.schema.drop_jobs import HISTORY, DropJobs
+from bkctl.tidb.schema.ddl_jobs import HISTORY
+from bkctl.tidb.schema.drop_jobs import DropJobs
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import hash_range
 from bkctl.user_data import private

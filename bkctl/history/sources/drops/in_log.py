@@ -22,7 +22,8 @@ from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.storage.base import Storage
-from bkctl.tidb.schema.drop_jobs import HISTORY, Drop, DropJobs
+from bkctl.tidb.schema.ddl_jobs import HISTORY
+from bkctl.tidb.schema.drop_jobs import Drop, DropJobs
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_info_header import read_name
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, hash_range, split_hash_key
