@@ -129,7 +129,7 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("directory", metavar="DIRECTORY", type=Path)
-    parser.add_argument("--rows", type=int, default=4_000_000, help="4 million give 2 GB")
+    parser.add_argument("--rows", type=int, default=3_000_000, help="3 million give 2 GB")
     parser.add_argument("--stores", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--application", action="store_true", help="run one, and record its p99")
