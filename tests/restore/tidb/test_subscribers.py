@@ -200,14 +200,17 @@ def test_a_load_is_resumed_after_each_transaction(site, etcd, monkeypatch):
     site.cluster.placement.etcd, commit, keys = etcd, writing._committed, []
 
     def count(request, commit_ts):
-        keys.append(len(request.mutations))
+        keys.append(sum(each.key.startswith(b"t") for each in request.mutations))
         return commit(request, commit_ts)
 
     monkeypatch.setattr(writing, "_committed", count)
-    monkeypatch.setattr(one_phase, "rest_after", lambda e: e.one_pc_commit_ts and lose_store())
+    monkeypatch.setattr(
+        one_phase, "rest_after", lambda e: e.one_pc_commit_ts and keys[-1] and lose_store()
+    )
     done = site.restore()
-    while "the store is gone" in done.stderr:
-        done = site.restore("--resume")
+    for _ in expected_orders(1):
+        if "the store is gone" in done.stderr:
+            done = site.restore("--resume")
     site.assert_exact(done)
     assert (sum(keys), site.ingested) == (len(expected_orders(1)), [])
 
