@@ -95,6 +95,7 @@ def write_shop(directory: Path, orders: int, seed: int) -> None:
 
 
 def csv_line(row: Row) -> str:
+    """Format a row as one line of a CSV file."""
     return ",".join(f'"{value}"' if isinstance(value, str) else str(value) for value in row) + "\n"
 
 
