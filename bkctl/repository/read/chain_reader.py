@@ -60,7 +60,7 @@ from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain
 from bkctl.repository.read.table_key_ranges import tables_at_end, tables_named_in
 from bkctl.repository.read.table_lookup import ChainTables
-from bkctl.storage.base import NotFoundError, Storage
+from bkctl.storage.base import DeniedError, NotFoundError, Storage, UnreadableFileError
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TABLE
@@ -168,13 +168,15 @@ class ChainReader:
     def _imports(self) -> tuple[Loaders, list[Notice]]:
         try:
             job_table = find_job_table(self._definitions(ONLY_JOB_TABLE))
-        except (NotFoundError, CorruptionError):
+        except (NotFoundError, CorruptionError, UnreadableFileError):
             return {}, []  # Whatever reads a table's definition reports that.
+        except DeniedError:
+            return {}, [Notice(Kind.UNKNOWN_IMPORTS)]
         try:
             loaders, is_whole = self._read_loaders(job_table)
             needed = Needed(table=lambda database, table, stored: table.id in loaders)
             tables = list(with_loaders(self._definitions(needed), loaders)) if loaders else []
-        except (NotFoundError, CorruptionError, UsageError):
+        except (NotFoundError, CorruptionError, UnreadableFileError, DeniedError, UsageError):
             # This must not withhold other tables. Their own reads report a wrong key.
             return {}, [Notice(Kind.UNKNOWN_IMPORTS)]
         notices = [
