@@ -133,7 +133,9 @@ def test_a_dead_clients_lock_does_not_stop_a_nightly_backup(
             )
         )
         done = run("/bin/sh", SCRIPT, env=host | {"BKCTL_DB": str(cluster.store_path(1))})
-        assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+        assert (done.returncode, done.stdout) == (0, "")
+        # No TiKV holds the fake store's directory, so it counts as stopped beside a running PD.
+        assert all("may lack writes up to the end" in each for each in done.stderr.splitlines())
         assert not cluster.locks()
         assert cluster.contents() == {b"old": b"value"}
 
