@@ -123,6 +123,8 @@ def test_a_dead_clients_lock_does_not_stop_a_nightly_backup(
     with Cluster(tmp_path / "cluster", stores=1) as cluster:
         start_ts = cluster.now() - HOUR
         cluster.commit(b"old", start_ts, start_ts + 1, b"value")
+        # A later commit shows that the store has every write up to the backup's end.
+        cluster.commit(b"old", cluster.now(), cluster.now(), b"value")
         cluster.lock(b"key", Lock("P", b"gone", start_ts, short_value=b"never"))
         config = tmp_path / "bkctl.toml"
         example = config.read_text()
@@ -133,9 +135,7 @@ def test_a_dead_clients_lock_does_not_stop_a_nightly_backup(
             )
         )
         done = run("/bin/sh", SCRIPT, env=host | {"BKCTL_DB": str(cluster.store_path(1))})
-        assert (done.returncode, done.stdout) == (0, "")
-        # No TiKV holds the fake store's directory, so it counts as stopped beside a running PD.
-        assert all("may lack writes up to the end" in each for each in done.stderr.splitlines())
+        assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
         assert not cluster.locks()
         assert cluster.contents() == {b"old": b"value"}
 
