@@ -28,6 +28,8 @@ from tests.integration.cluster import Cluster, Settings
 from tests.integration.programs import Release
 from tests.integration.tools import bkctl, br, log_checkpoint
 
+# True of any recording that has been kept for a while.
+STOPPED = "the log backup has not advanced since"
 _IDLE_MINUTES = 15
 _DEFAULT_FLUSHES = """
     log-backup.max-flush-interval = "3m"

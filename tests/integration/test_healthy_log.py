@@ -13,15 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.healthy_log import record
+from tests.integration.healthy_log import STOPPED, record
 from tests.integration.sql import Truth, assert_same_rows
 from tests.integration.tools import rows_in
 from tests.support.console import bkctl
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("one_process")]
 
-# True of any recording that has been kept for a while.
-STOPPED = "the log backup has not advanced since"
 METAS = "v1/backupmeta"
 
 

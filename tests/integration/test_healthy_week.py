@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.healthy_log import STOPPED
 from tests.integration.healthy_week import (
     DAYS,
     SCALE_IN_DAY,
@@ -19,7 +20,6 @@ from tests.integration.healthy_week import (
     key_options,
     record,
 )
-from tests.integration.test_healthy_log import STOPPED
 from tests.integration.tools import log_checkpoint, rows_in
 from tests.support.console import bkctl
 

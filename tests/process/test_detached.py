@@ -13,16 +13,15 @@ from bkctl.process.detached import call_detached
 from bkctl.storage.url import parse_storage
 
 
-def kill_the_caller_and_write(path):
-    os.killpg(os.getppid(), signal.SIGKILL)
-    with open(path, "w") as pipe:
-        pipe.write("done")
-
-
 def test_the_step_outlives_the_callers_process_group(tmp_path):
     os.mkfifo(pipe := tmp_path / "pipe")
     step = f"partial(kill_the_caller_and_write, {str(pipe)!r})"
-    script = f"from tests.process.test_detached import *; call_detached('a test', {step})"
+    script = f"""
+from functools import partial
+from bkctl.process.detached import call_detached
+from tests.support.process.detached_steps import kill_the_caller_and_write
+call_detached('a test', {step})
+"""
     done = subprocess.run([sys.executable, "-c", script], start_new_session=True)
     assert done.returncode == -signal.SIGKILL
     assert pipe.read_text() == "done"

@@ -7,10 +7,10 @@ import uuid
 
 import pytest
 
-from tests.pitr.replay.test_ways_out import follow
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.pitr.scenes import END_TS, PLAIN, Scene
+from tests.support.pitr.ways_out import follow
 
 pytestmark = pytest.mark.usefixtures("one_process")
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
-
 import pytest
 
 from bkctl.errors import UsageError
@@ -21,6 +19,7 @@ from bkctl.verdict.kinds import Flag
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.pitr.scenes import END_TS, FULL, PLAIN, Scene
+from tests.support.pitr.ways_out import follow
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -41,13 +40,6 @@ def source(scene: Scene) -> tuple[object, ...]:
 
 def lose_delete(scene: Scene) -> None:
     scene.backup("later", 60, {FULL: {1: 2, 2: 2, 50: 12}, PLAIN: {1: 2, 3: 20}})
-
-
-def follow(refused, code: int):
-    assert refused.code == code, refused.stderr
-    outcome = bkctl(*shlex.split(refused.stderr.rpartition("run: bkctl ")[2]))
-    assert outcome.code == 8, outcome.stderr
-    return outcome
 
 
 def replay(scene: Scene, verdict: Verdict, **more):

@@ -33,15 +33,15 @@ from examples.make_store import END_TS, MID_TS, row_key
 from tests.maintain.merge.chains import take_chain
 from tests.remote.topology.host_jobs import exit_agent
 from tests.restore.into_cluster import Archive, restore
-from tests.restore.tidb.test_log_copies import Log
-from tests.restore.tidb.test_subscribers import Site
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.certificates import make_certificates
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.restore.raw_archives import archives
+from tests.support.restore.site import Site
 from tests.support.restore.tables import HANDLES, expected_orders, in_use, made, rows_of
 from tests.support.restore.tables import restore as restore_tables
+from tests.support.restore.task_log import Log
 from tests.support.soak import some
 from tests.support.ssh_hosts import USER, SshHosts
 
