@@ -210,6 +210,7 @@ def _check_cluster(
         check_table_options(request)
         renames = Renames.parse(options.tidb.rename or ())
         tables = TablesRequest(request, server, renames, preview.empty_indexes, tell_of_flashbacks)
+        tables = replace(tables, replaces=bool(options.tidb.replace))
         check_tables(tables, dry_run=options.dry_run)
     elif options.cluster.as_new:
         check_put_back(request)

@@ -179,6 +179,8 @@ class RestoreOptions(OptionGroup, frozen=True):
             raise UsageError(
                 "--rename applies only to tables restored through TiDB; specify --tidb"
             )
+        if self.tidb.replace and self.tidb.tidb is None:
+            raise UsageError("--replace applies only to a restore through TiDB; specify --tidb")
 
     def request(self, ctx: typer.Context, pd: str | None) -> RestoreRequest:
         """Return the request to restore into the cluster of `pd`, or without it into --to.

@@ -70,6 +70,18 @@ class IntoTidb(TidbLogin, frozen=True):
             ),
         ),
     ] = None
+    replace: Annotated[
+        bool,
+        typer.Option(
+            "--replace",
+            callback=only_if_given,
+            help=(
+                "With --tidb, swap the restored tables with existing ones of the same name. The "
+                "old tables are dropped, except in the backup's own cluster. This option is read "
+                "only from the command line."
+            ),
+        ),
+    ] = False
 
 
 def check_table_options(request: ClusterRequest) -> None:
@@ -108,7 +120,9 @@ def into_tidb(
     what = request.what
     check_table_options(request)
     renames, tell = Renames.parse(tidb.rename or ()), None if log_spec else tell_of_flashbacks
-    tables = TablesRequest(request, server, renames, empty_indexes, tell, log_spec)
+    tables = TablesRequest(
+        request, server, renames, empty_indexes, tell, log_spec, replaces=bool(tidb.replace)
+    )
     if dry_run:
         result = plan_tables(tables)
     else:

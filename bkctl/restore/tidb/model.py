@@ -55,6 +55,7 @@ class TablesRequest(Struct, frozen=True):
     - `empty_indexes`: the table and index IDs of indexes whose entries the backup does not have.
     - `on_flashbacks`: is told first which selected tables TiDB itself can still bring back.
     - `log`: the log backup that the user has named, which may be that of the cluster's task.
+    - `replaces`: whether --replace allows the restore to replace what exists in the cluster.
     """
 
     into: ClusterRequest
@@ -63,6 +64,7 @@ class TablesRequest(Struct, frozen=True):
     empty_indexes: frozenset[tuple[int, int]] = frozenset()
     on_flashbacks: Callable[[Flashbacks], None] | None = None
     log: StorageSpec | None = None
+    replaces: bool = False
 
 
 class RestoredTable(Struct, frozen=True):

@@ -18,7 +18,7 @@ _SELECTION = {"--start-ts", "--end-ts", "--txn", "--filter"}
 _SKIPS = "--allow-gaps", "--skip-damaged"
 # docs/configuration.md lists these, and --log and --overrule.
 _ONLY_TYPED = {
-    "restore": {"--pd", "--tidb"},
+    "restore": {"--pd", "--tidb", "--replace"},
     "verify": {"--no-against", "--adopt"},
     "get": {"--allow-gaps"},
     "scan": {"--allow-gaps"},
