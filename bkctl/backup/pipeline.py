@@ -21,7 +21,7 @@ from msgspec import Struct, structs
 from bkctl.backup.confirmation import Confirmer
 from bkctl.backup.findings import follow_replica_findings, record_base_damage
 from bkctl.backup.incremental.admission import admit
-from bkctl.backup.incremental.base_selection import find_unfinished, with_reached
+from bkctl.backup.incremental.base_selection import BackupIdentity, find_unfinished, with_reached
 from bkctl.backup.incremental.recent_base import waited_for_base
 from bkctl.backup.incremental.start import build_backup_identity, find_start
 from bkctl.backup.plaintext import check_encrypted_store
@@ -249,7 +249,7 @@ def select_base(
     """
     request, scope, storage = regions.request, regions.scope, repository.storage
     stores, store_id, notify = source.stores, source.store_id, source.context.notify
-    subject = build_backup_identity(request, scope, stores.ident.cluster_id, store_id)
+    subject = _identity_of(request, scope, source)
     base = find_start(request, scope, subject, storage, notify, catalog)
     if is_older_than_base(stores, base):
         notify(
@@ -284,6 +284,12 @@ def select_base(
         knows_gc=gc.is_known,
         gc_safe_point=gc.safe_point,
     )
+
+
+def _identity_of(request: BackupRequest, scope: Scope, source: StoreSource) -> BackupIdentity:
+    stores = source.stores
+    subject = build_backup_identity(request, scope, stores.ident.cluster_id, source.store_id)
+    return structs.replace(subject, is_only_store=stores.is_only_store)
 
 
 def _is_worth_resuming(backup_dir: BackupDir) -> bool:
@@ -476,7 +482,7 @@ def _for_comparison(request: BackupRequest, context: RunContext) -> BackupReques
     def find_end(source: StoreSource) -> int | None:
         ident = source.stores.ident
         scope = _with_named_keys(request, source).checked_of(ident.api_version, source.stores.path)
-        subject = build_backup_identity(request, scope, ident.cluster_id, source.store_id)
+        subject = _identity_of(request, scope, source)
         with counted_storage(request.storage, context.listener.storage_used) as storage:
             start_ts = find_start(request, scope, subject, storage).start_ts
             unfinished = find_unfinished(storage, subject, start_ts, request.name)

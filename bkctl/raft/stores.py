@@ -116,6 +116,14 @@ class Stores:
         return () if self.is_several else self.first.replica_statuses
 
     @property
+    def is_only_store(self) -> bool:
+        """Whether this is one store that has the only voter for all keys."""
+        own = (
+            e for e in self.replica_statuses if e.has_data and e.voters == (self.ident.store_id,)
+        )
+        return KeySet.of(KeyRange(each.start_key, each.end_key) for each in own) == ALL_KEYS
+
+    @property
     def is_troubled(self) -> bool:
         """Whether a running store's Raft log could not be applied, which a new snapshot may fix."""
         return any(

@@ -148,7 +148,7 @@ class _Recorder:
         cluster.stores.remove(cluster.home / "tikv2")
 
     def _scale_out(self) -> None:
-        """Add a store, so that the scale-in leaves two. A single store has a chain of its own."""
+        """Add a store, so that the scale-in leaves two."""
         cluster = self._cluster
         cluster.add_store("tikv3")
         cluster.start()

@@ -3,7 +3,8 @@
 The same data means the same store of the same cluster, the same mode and the same key range. If the
 repository has only backups of other data, that is an error rather than a silent full backup. The
 exceptions are backups of other clusters or stores, and those with another table filter or
-encryption key, because each of these has its own chain.
+encryption key, because each of these has its own chain. So has a cluster that has grown from one
+store, or shrunk to one. But a job that has merely lost the cluster's other stores is refused.
 
 No backup builds on known damage. It continues from the intact beginning of that chain, or else is a
 full backup. An older chain is no substitute, because scheduled checks no longer read it.
@@ -42,7 +43,8 @@ class BackupIdentity(Struct, frozen=True):
     `key_check` identifies the encryption key. `tables` is the table filter, or empty without one.
     These two and `api_version` must be the same throughout a backup chain. `is_plaintext_intended`
     means that the user has turned encryption off, and has not merely omitted the key.
-    `known_keys` identify all keys that the user has specified.
+    `known_keys` identify all keys that the user has specified. `is_only_store` means that the store
+    is known to be its cluster's only one.
     """
 
     store_id: int
@@ -55,6 +57,7 @@ class BackupIdentity(Struct, frozen=True):
     tables: str = ""
     is_plaintext_intended: bool = False
     known_keys: tuple[str, ...] = ()
+    is_only_store: bool = False
 
     @property
     def has_plain_keys(self) -> bool:
@@ -204,6 +207,9 @@ def _first_of_chain(
 ) -> BaseBackup:
     """Choose a full backup, because the existing backups (`others`) contain different data."""
     own = [each for each in others if each.facts.cluster_id in (None, subject.cluster_id)]
+    is_of_cluster = subject.is_only_store or not subject.store_id
+    if is_of_cluster and any(_find_difference_on_any_store(e, subject) is None for e in own):
+        return BaseBackup(0, "", "a full backup, because the cluster's stores have changed")
     if unfit := [each for each in own if not _is_of_other_store(each, subject)]:
         raise _no_base_error(storage, unfit, subject)
     if others and not own:
@@ -546,6 +552,13 @@ def _find_difference(backup: BackupSummary, subject: BackupIdentity) -> str | No
     return None
 
 
+def _find_difference_on_any_store(backup: BackupSummary, subject: BackupIdentity) -> str | None:
+    """Do as `_find_difference`, but accept any stores of the same cluster."""
+    if not subject.cluster_id:
+        return _find_difference(backup, subject)
+    return _find_difference(backup, structs.replace(subject, store_id=backup.facts.store_id or 0))
+
+
 def _name_source(store_id: int | None, cluster_id: int | None) -> str:
     cluster = f"cluster {cluster_id}" if cluster_id else "an unknown cluster"
     return f"store {store_id} of {cluster}" if store_id else cluster
@@ -555,7 +568,10 @@ def _no_base_error(
     storage: Storage, complete: list[BackupSummary], subject: BackupIdentity
 ) -> UsageError:
     newest = max(complete, key=lambda backup: (backup.facts.end_ts or 0, backup.name))
-    how_it_differs = _find_difference(newest, subject)
+    how_it_differs = _find_difference_on_any_store(newest, subject) or (
+        f"is of several stores, but this command reads only store {subject.store_id}, which does "
+        "not appear to be the cluster's only one. Check that --db names all stores"
+    )
     return UsageError(
         f"{storage.url}: no backup can be the base of this incremental backup: {newest.name} "
         f"{how_it_differs}. To start a new chain, run the command once without --incremental and "

@@ -35,6 +35,7 @@ from bkctl.repository.catalog.latest import (
     check_unambiguous,
     has_tables,
     replaced_clusters,
+    rescaled_series,
     series_key,
     store_states,
     without_br_subsets,
@@ -496,7 +497,9 @@ class Chains:
         backups = [each for each in backups if each.facts.cluster_id not in replaced]
         # A backup with missing data must not hide an older backup that has all of its data.
         backups = [each for each in backups if not each.facts.is_lacking] or backups
-        stores = {(backup.facts.cluster_id, backup.facts.store_id) for backup in backups}
+        rescaled = rescaled_series(backups)
+        current = (each.facts for each in backups if series_key(each) not in rescaled)
+        stores = {(facts.cluster_id, facts.store_id) for facts in current}
         known = sorted((cluster, store) for cluster, store in stores if cluster and store)
         if len(known) > 1:
             store_list = ", ".join(f"{store} of cluster {cluster}" for cluster, store in known[:4])

@@ -20,6 +20,7 @@ from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFindi
 from bkctl.repository.catalog.latest import (
     AmbiguousChoiceError,
     replaced_clusters,
+    rescaled_series,
     rotated_series,
     series_key,
 )
@@ -185,7 +186,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         except AmbiguousChoiceError as e:
             ambiguity = e.reason
     found: list[ChainHealth] = []
-    rotated = rotated_series(catalog.backups)
+    rotated, rescaled = rotated_series(catalog.backups), rescaled_series(catalog.backups)
     for backups in series:
         newest = chains.expected_of(backups)
         restorable = tuple(each for each in backups if each.is_whole and not chains.problem(each))
@@ -194,7 +195,8 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         problems = list(_problems(chains, backups, newest, records))
         is_replaced = newest.facts.cluster_id in replaced or bool(found and newest.is_clone)
         is_rotated = (newest.facts.cluster_id, newest.facts.series) in rotated
-        is_retired = is_replaced or bool(found and (is_rotated or newest.marks.is_pinned))
+        has_successor = is_rotated or series_key(newest) in rescaled
+        is_retired = is_replaced or bool(found and (has_successor or newest.marks.is_pinned))
         if is_retired or request.is_archive:
             problems = [each for each in problems if each.finding.kind is not FindingKind.ACCESS]
         elif not any(map(_prevents_access, problems)):

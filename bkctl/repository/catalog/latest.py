@@ -25,22 +25,36 @@ class AmbiguousChoiceError(UsageError):
 
 def series_key(backup: BackupSummary) -> tuple[object, ...]:
     """Return a grouping key that is equal for backups of the same data, as from one cron job."""
+    return backup.facts.store_id if backup.facts.br_tables is None else None, *_data_key(backup)
+
+
+def _data_key(backup: BackupSummary) -> tuple[object, ...]:
+    """Return `series_key` without the store."""
     facts, selected = backup.facts, None
     if (tables := facts.br_tables) is not None and not tables.is_cluster:
         selected = tables.database_keys, tables.tables[0].name if len(tables.tables) == 1 else ""
     window = facts.window if facts.scope.has_key_limits else None
-    store_id = facts.store_id if tables is None else None
     cf = (facts.cf or "default") if facts.mode == "raw" else ""
-    return (
-        facts.cluster_id,
-        store_id,
-        facts.mode,
-        cf,
-        window,
-        facts.tables,
-        selected,
-        backup.is_clone,
-    )
+    return facts.cluster_id, facts.mode, cf, window, facts.tables, selected, backup.is_clone
+
+
+def rescaled_series(backups: Iterable[BackupSummary]) -> set[tuple[object, ...]]:
+    """Return the `series_key` of each job whose cluster has grown from one store, or shrunk to one.
+
+    A later backup then has the same data, and the two jobs were not taking turns.
+    """
+    by_series: dict[tuple[object, ...], list[BackupSummary]] = {}
+    for each in sorted(backups, key=lambda each: each.as_of):
+        if each.is_whole and each.facts.cluster_id and each.facts.br_tables is None:
+            by_series.setdefault(series_key(each), []).append(each)
+    return {
+        series_key(old[-1])
+        for old, new in permutations(by_series.values(), 2)
+        if _data_key(old[-1]) == _data_key(new[-1])
+        and None in (old[-1].facts.store_id, new[-1].facts.store_id)
+        and any(e.facts.reach > old[-1].facts.reach and not e.facts.is_lacking for e in new)
+        and not any(old[-2:][0].as_of <= e.as_of <= old[-1].as_of for e in new)
+    }
 
 
 def replaced_clusters(
