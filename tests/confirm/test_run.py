@@ -349,3 +349,16 @@ def test_a_chain_stays_exact_through_random_second_scans(shop, monkeypatch, opti
     assert shop.run("verify", "--level", "deep", "--jobs", 1, *options).code == 0
     assert shop.run("merge", "--jobs", 1, *options).code == 0
     assert shop.is_saved(*options)
+
+
+@pytest.mark.parametrize("stores", [1, 3])
+def test_an_idle_cluster_is_compared_at_an_end_in_the_past(tmp_path, stores):
+    """No later commit shows that the stores have reached the end, but PD's timestamp does."""
+    with Cluster(tmp_path, stores=stores, bounds=BOUNDS, has_raft=True) as cluster:
+        cluster.advance(-3600)
+        shop = Shop(cluster, tmp_path / "repo")
+        cluster.advance(3600)
+        for end in ("-10m", "-5m"):
+            found, messages = night(shop, "--end-ts", end, "--warnings-only")
+            assert (messages, found.get("not_compared", 0)) == ("", 0)
+            assert found["share"] > 0
