@@ -2,7 +2,8 @@
 
 name in the manual          replacement in the tests
 /var/lib/tikv               a small store in which a TiDB has written the table shop.orders
-regions.json                its region map, in the folder that commands run in
+/var/lib/tikv with --pd     a copy of that store, which runs in a cluster of its own
+regions.json                the store's region map, in the folder that commands run in
 demo/store                  the store that `make demo` creates
 /mnt/tikv1, 2, 3            the stores of a real TiDB cluster that was killed
 --topology prod             a TiUP cluster with these stores, on one SSH host
@@ -18,6 +19,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterable, Sequence
@@ -35,6 +37,7 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.oracles import ROOT
 from tests.support.real_stores import unpack
+from tests.support.source.running_stores import write_raft_logs
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import MadeTidb, number, row_key, table_info
@@ -46,6 +49,7 @@ _PLACES = re.compile(r"(?<=local://)(?=/)|(?<![\w./-])(?=/(?:backups|etc|mnt|srv
 _BUCKET = re.compile(r"(gcs://bucket/[\w/-]+)")
 _WARNING = re.compile(r"^bkctl: warning: .*", re.M)
 _PDS = ("10.0.0.1:2379", "127.0.0.1:2379")
+_WITH_PD = re.compile(r"--db /var/lib/tikv (.*)--pd \S+")
 _IN_USE, _TIDB = "10.0.0.2:2379", "10.0.0.2:4000"
 
 
@@ -57,7 +61,7 @@ class Host:
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._home = root / "root"
+        self._home, self._running = root / "root", root / "running"
         self._home.mkdir()
         self._stack = ExitStack()
         self._servers: dict[str, str] = {}
@@ -83,7 +87,8 @@ class Host:
 
     def _run(self, text: str) -> str:
         commands = plain_commands(text)
-        if commands and "--topology" not in text:  # that needs the home directory
+        # --topology needs the home directory, and only another process sees a store's lock.
+        if commands and "--topology" not in text and str(self._running) not in text:
             return self._run_here(commands)
         kept = {name: text for name, text in os.environ.items() if not name.startswith("BKCTL_")}
         path = f"{self._root / 'bin'}{os.pathsep}{os.environ['PATH']}"
@@ -128,6 +133,7 @@ class Host:
             make_shop(self._home / "demo" / "store")
         if "local:///backups" in text and not (self._root / "backups").exists():
             _take_backup(self._root)
+        text = _WITH_PD.sub(self._with_running_store, text)
         text = _PLACES.sub(str(self._root), text)
         if _BUCKET.search(text):
             endpoint = self._servers.get("gcs") or self._stack.enter_context(gcs_server())
@@ -143,6 +149,16 @@ class Host:
         for told in (*_PDS, _IN_USE, _TIDB):
             text = text.replace(told, self._servers.get(told, told))
         return text
+
+    def _with_running_store(self, options: re.Match[str]) -> str:
+        """Return the `options` with a running copy of the store, and its own PD."""
+        store = self._running / "store-1"
+        if "running" not in self._servers:
+            shutil.copytree(self._root / "var" / "lib" / "tikv", store)
+            cluster = self._stack.enter_context(Cluster(self._running, stores=1, has_raft=True))
+            write_raft_logs(cluster)
+            self._servers["running"] = cluster.pd_address
+        return f"--db {store} {options[1]}--pd {self._servers['running']}"
 
     def _start_tidb(self) -> None:
         """Start a fake cluster with a fake TiDB that can create tables like shop.orders."""

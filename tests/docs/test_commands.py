@@ -73,8 +73,6 @@ def test_the_commands_on_a_page_work_and_warn_only_as_it_shows(page: Path, tmp_p
             assert host.run(nightly) == ""
     shown = {_first_words(each) for each in page.read_text("utf-8").splitlines()}
     unshown = [each for each in host.warnings if _first_words(each) not in shown]
-    if page.name == "backups.md":  # It names a PD with the simulated store, which is stopped.
-        assert "the stores that were read may lack writes" in unshown.pop()
     assert not unshown, "\n".join(unshown)
 
 
