@@ -161,8 +161,7 @@ def test_reading_one_key_takes_few_requests(
         assert len(longest["value"]) > 2 * 255
         alone = url_of(kind, proxy.endpoint, f"{tmp_path.name}/b")
         # Findings are stored outside of a backup's directory, so looking for them is one listing.
-        # One more request looks for the table of import jobs.
-        for arguments, most in ((("b", "--storage", url), 5 + 2), (("--storage", alone), 6 + 2)):
+        for arguments, most in ((("b", "--storage", url), 5 + 1), (("--storage", alone), 6 + 1)):
             proxy.requests.clear()
             answer = bkctl("get", longest["key"], *arguments, "--json")
             assert answer.document["value"] == longest["value"]

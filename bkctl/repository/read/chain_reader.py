@@ -201,7 +201,7 @@ class ChainReader:
         return read_loaders(job_table, self.pairs), not is_lost
 
     def _definitions(self, needed: Needed) -> Iterator[TableInfo]:
-        if (schemas := self._schemas()).databases:
+        if (schemas := self._schemas).databases:
             return schemas.all_tables(needed, keep_unreadable=True)
         backup_dir, meta = self.newest
         return iter(()) if meta.tables is None else tables_named_in(backup_dir, needed)
@@ -290,7 +290,7 @@ class ChainReader:
     def tables(self, wanted: TableFilter | None = None) -> list[TableInfo]:
         """Return TiDB's tables as of the end of the chain, or only the `wanted` ones."""
         with self._reporting_corruption():
-            return list(tables_at_end(self._schemas(), self._layers[-1].backup_dir, wanted))
+            return list(tables_at_end(self._schemas, self._layers[-1].backup_dir, wanted))
 
     def table(self, table_id: int) -> TableInfo | None:
         """Return the table or partitioned table that has this physical ID, or None."""
@@ -310,8 +310,9 @@ class ChainReader:
     def found_tables(self) -> ChainTables:
         """The lookup for finding this backup chain's TiDB tables by ID or by name."""
         backup_dir, meta = self.newest
-        return ChainTables(backup_dir, meta.tables, self._schemas)
+        return ChainTables(backup_dir, meta.tables, lambda: self._schemas)
 
+    @cached_property
     def _schemas(self) -> SchemaReader:
         layers: list[tuple[VersionReader, KeySet]] = []
         # Computing the coverage takes storage requests, so skip it if there are no meta keys.
