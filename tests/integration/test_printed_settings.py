@@ -1,5 +1,7 @@
 """The statements that `restore --pd` prints for AFFINITY and the cluster ID have their effect."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
@@ -46,7 +48,7 @@ def test_affinity_and_the_cluster_id_are_right_after_the_printed_statements(rele
         target.start()
         with target.sql() as sql:
             assert (_has_groups(sql), sql.number(_CLUSTER_ID)) == ([False] * 4, source_id)
-            script = done.stdout.split("After TiDB has started, run:\n")[1]
+            script = Path(done.stdout.split()[-1]).read_text()
             for statement in script.split(";\n")[:-1]:
                 sql.run(statement)
             assert _has_groups(sql) == [True] * 4

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.commands.restore.pd_settings import save_ttl_statements
-from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
+from bkctl.commands.restore.sql_file import save_sql
+from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingStatus
 from bkctl.restore.tidb.progress import TableProgress
 from bkctl.user_data import private
 from bkctl.verdict.notice import routine
@@ -176,6 +176,6 @@ def test_checkpoints_and_saved_sql_have_the_plain_names() -> None:
     off = Setting(
         SettingKind.TTL, name, SettingStatus.DISABLED, "in keyspace 1", (private("SQL;"),)
     )
-    path = save_ttl_statements(SettingsReport((off,), ()), "run")
+    path = save_sql([*off.left_sql()], "run").ttl
     assert path is not None
     assert path.read_text() == "-- shop.orders: in keyspace 1\nSQL;\n"

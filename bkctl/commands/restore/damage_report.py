@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from typer.main import get_current_context  # type: ignore[attr-defined]
@@ -20,6 +20,7 @@ from bkctl.verdict.kinds import Flag
 if TYPE_CHECKING:
     from bkctl.repository.read.lost_keys import Loss
     from bkctl.restore.cluster.index_repair import RepairedTable, RepairReport
+    from bkctl.restore.left_sql import LeftSql
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.ui.terminal.output import Page
     from bkctl.verify.files.file import Finding
@@ -157,6 +158,17 @@ def print_statements(page: Page, report: RepairReport) -> None:
         for query in each.duplicates_sql:
             page.line(f"  -- On 'Duplicate entry', list the conflicting rows: {query};")
         print_sql(page, each.sql)
+
+
+def left_sql(report: RepairReport) -> Iterator[LeftSql]:
+    """Yield the statements that repair the damaged tables."""
+    from bkctl.restore.left_sql import LeftSql, Phase
+
+    for each in report.tables:
+        comment = f"Repair {each.name} before any application connects, and stop at any error"
+        yield LeftSql(Phase.REPAIR, tuple(each.sql), comment)
+        when = "On 'Duplicate entry', list the conflicting rows:"
+        yield LeftSql(Phase.REPAIR, tuple(each.duplicates_sql), when, is_deferred=True)
 
 
 def print_sql(page: Page, statements: Iterable[str]) -> None:

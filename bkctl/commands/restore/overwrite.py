@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, option
+from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.errors import UsageError
@@ -72,12 +73,15 @@ def put_back(
             "use another backup for them"
         )
         log.warning("gaps", message, gaps=len(result.uncovered.ranges))
-    document = _document(request, result, dry_run=dry_run)
+    files = SqlFiles() if dry_run else _save_sql(result)
+    document = _document(request, result, dry_run=dry_run) | files.fields()
     tasks.record_result(document, name=result.backups[-1])
     if as_json:
         print_json(document)
     else:
-        _print(Page.of_stdout(), result, dry_run=dry_run)
+        page = Page.of_stdout()
+        _print(page, result, dry_run=dry_run)
+        files.print(page)
     if result.disable_ttl:
         message = (
             "TTL is on, and TiDB will delete restored rows that have expired. To keep them, run "
@@ -91,6 +95,15 @@ def put_back(
         )
         log.warning("orphans", message)
     return finished_code(is_partial=result.is_incomplete or document["status"] == "partial")
+
+
+def _save_sql(result: AsNewResult) -> SqlFiles:
+    from bkctl.restore.left_sql import LeftSql, Phase
+
+    keep = "To keep the rows that have expired, run this, and then the restore again:"
+    left = [LeftSql(Phase.REPAIR, result.disable_ttl, keep)]
+    left += [LeftSql(Phase.STATISTICS, (result.analyze,))] * bool(result.analyze)
+    return save_sql(left, f"{result.cluster_id}-{result.commit_ts}")
 
 
 def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) -> dict[str, object]:

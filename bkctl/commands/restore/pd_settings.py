@@ -8,11 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from bkctl.process.folders import state_directory
+from bkctl.commands.restore.sql_file import save_sql
 from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
-from bkctl.ui.terminal import log, quiet
 from bkctl.ui.terminal.output import Page
-from bkctl.user_data import private, unmarked
+from bkctl.user_data import private
 
 _MAX_NAMES = 10
 _MAX_TTL_STATEMENTS = 50
@@ -60,26 +59,8 @@ def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
 
 
 def save_ttl_statements(report: SettingsReport, run_id: str) -> Path | None:
-    """Save the statements that turn TTL on again, and return their file, if there is one.
-
-    With --warnings-only, which drops the summary, a warning tells of them.
-    """
-    if not (disabled := report.select(SettingStatus.DISABLED)):
-        return None
-    path, lines = state_directory() / f"enable-ttl-{run_id}.sql", [*_sql_lines(disabled)]
-    told = f"TTL is off for {_list_names(disabled)}. {_ENABLE_TTL}"
-    try:
-        path.parent.mkdir(0o700, parents=True, exist_ok=True)
-        path.write_text(
-            "".join(f"{unmarked(line)}\n" for line in lines), "utf-8", "surrogateescape"
-        )
-    except OSError as e:
-        sql = " ".join(statement for each in disabled for statement in each.sql)
-        log.warning("settings", f"cannot write {path}: {e.strerror}. {told} {private(sql)}")
-        return None
-    if quiet.shows_warnings():
-        log.warning("settings", f"{told} {path}")
-    return path
+    """Save the statements that turn TTL on again, and return their file, if there is one."""
+    return save_sql([part for each in report.settings for part in each.left_sql()], run_id).ttl
 
 
 def build_document(

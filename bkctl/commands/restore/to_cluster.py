@@ -17,6 +17,7 @@ from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.overwrite import AsNew
+from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -201,11 +202,12 @@ def into_cluster(
     failures = (
         list(restore_settings.describe_failures(settings, dry_run=dry_run)) if settings else []
     )
-    ttl_file = None
-    if settings and not dry_run:
-        ttl_file = restore_settings.save_ttl_statements(settings, result.run_id)
+    left = [*damage_report.left_sql(result.repair)]
+    left += (part for each in (settings.settings if settings else ()) for part in each.left_sql())
+    files = SqlFiles() if dry_run else save_sql(left, result.run_id)
+    document |= files.fields()
     document["settings"] = (
-        restore_settings.build_document(settings, ttl_file, dry_run=dry_run) if settings else None
+        restore_settings.build_document(settings, files.ttl, dry_run=dry_run) if settings else None
     )
     warn_of_skipped(result.plan.warnings)
     record_restore_result(document, result.plan, result.findings, failures)
@@ -215,8 +217,9 @@ def into_cluster(
         page = Page.of_stdout()
         _print(page, request, result, dry_run=dry_run)
         if settings:
-            restore_settings.print_report(page, settings, ttl_file, dry_run=dry_run)
+            restore_settings.print_report(page, settings, files.ttl, dry_run=dry_run)
         damage_report.print_statements(page, result.repair)
+        files.print(page)
     for message in result.repair.problems:
         log.warning("note", message)
     for message in (

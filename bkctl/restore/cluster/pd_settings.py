@@ -21,7 +21,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.clients.pd import PdClient
+from bkctl.clients.pd import PdClient, StoreInfo
 from bkctl.clients.pd_http.pd_config import PdConfig
 from bkctl.clients.release import oldest_version
 from bkctl.errors import CorruptionError, UsageError
@@ -32,6 +32,7 @@ from bkctl.restore.cluster.bootstrap import has_other_cluster_id, read_bootstrap
 from bkctl.restore.cluster.downgrade import check_downgrade
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
+from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
     PolicyUse,
@@ -52,7 +53,7 @@ from bkctl.verdict.decision import Verdict
 
 _RULE_GROUPS_PER_REQUEST = 64
 _NO_RESOURCE_MANAGER = "this cluster's PD has no resource manager, which was added in 6.6"
-_AFFINITY_LIMIT = "PD follows AFFINITY only if its schedule.affinity-schedule-limit is above 0"
+AFFINITY_LIMIT = "PD follows AFFINITY only if its schedule.affinity-schedule-limit is above 0"
 _SOURCE_ID = "TiCDC would take this cluster for the one that was backed up"
 
 
@@ -85,7 +86,8 @@ class Setting(Struct, frozen=True):
     """The restore outcome of one TiDB setting, such as a resource group or a placement policy.
 
     If bkctl has not applied the setting, `reason` says why, and `sql` has the statements that apply
-    it.
+    it. `later_sql` has those that TiDB would reject for that reason, and `is_blocked` means
+    that it would reject `sql` too.
     """
 
     kind: SettingKind
@@ -93,6 +95,21 @@ class Setting(Struct, frozen=True):
     status: SettingStatus
     reason: str = ""
     sql: tuple[str, ...] = ()
+    later_sql: tuple[str, ...] = ()
+    is_blocked: bool = False
+
+    def left_sql(self) -> Iterator[LeftSql]:
+        """Yield the setting's statements for the file of SQL that is left to the user."""
+        comment = self.reason and f"{self.name}: {self.reason}"
+        if self.is_blocked:
+            yield LeftSql(Phase.SETTINGS, self.sql, comment, is_deferred=True)
+        elif self.later_sql:
+            yield LeftSql(Phase.SETTINGS, self.sql)
+            when = "When the cluster has enough TiFlash stores, run:"
+            yield LeftSql(Phase.SETTINGS, self.later_sql, when, is_deferred=True)
+        else:
+            is_ttl = self.kind is SettingKind.TTL
+            yield LeftSql(Phase.TTL if is_ttl else Phase.SETTINGS, self.sql, comment)
 
 
 class SettingsReport(Struct, frozen=True):
@@ -173,7 +190,7 @@ class SettingsRestore:
                 ]
         for kind, reason, listed in (
             (SettingKind.TABLE_ATTRIBUTES, "", found.attributes),
-            (SettingKind.AFFINITY, _AFFINITY_LIMIT, found.affinities),
+            (SettingKind.AFFINITY, AFFINITY_LIMIT, found.affinities),
             (SettingKind.CLUSTER_ID, _SOURCE_ID, [found.cluster_id] if found.cluster_id else []),
         ):
             settings += [
@@ -204,14 +221,12 @@ class SettingsRestore:
 
     def _tiflash_replica(self, each: TiFlashReplicas) -> Setting:
         """Return the statements for a table's replicas, without one that TiDB would reject."""
-        sql, reason = each.sql + each.creation, ""
-        if each.count > self._tiflash_stores:
-            later = " ".join(each.creation)
-            sql, reason = (
-                each.sql,
-                f"when the cluster has enough TiFlash stores, run: {private(later)}",
-            )
-        return Setting(SettingKind.TIFLASH_REPLICA, each.name, SettingStatus.MANUAL, reason, sql)
+        setting = Setting(SettingKind.TIFLASH_REPLICA, each.name, SettingStatus.MANUAL)
+        if each.count <= self._tiflash_stores:
+            return replace(setting, sql=each.sql + each.creation)
+        later = private(" ".join(each.creation))
+        reason = f"when the cluster has enough TiFlash stores, run: {later}"
+        return replace(setting, reason=reason, sql=each.sql, later_sql=each.creation)
 
     @cached_property
     def _has_resource_manager(self) -> bool:
@@ -239,7 +254,7 @@ class SettingsRestore:
         try:
             rules = derive_rules(policy)
             if obstacle := self._find_obstacle(rules):
-                return by_sql(SettingStatus.MANUAL, obstacle)
+                return replace(by_sql(SettingStatus.MANUAL, obstacle), is_blocked=True)
             for first in () if dry_run else range(0, len(uses), _RULE_GROUPS_PER_REQUEST):
                 self._config.put_rule_groups(
                     [
@@ -263,12 +278,17 @@ class SettingsRestore:
             return (
                 "placement rules are disabled in PD; first run pd-ctl config placement-rules enable"
             )
-        labels = [dict(store.labels) for store in self._pd.stores()]
-        for rule in rules:
-            if not any(map(rule.matches, labels)):
-                constraints = ", ".join(map(str, rule.constraints))
-                return (
-                    f"no store matches the constraints [{private(constraints)}]; first label the "
-                    "stores with pd-ctl store label, or change the constraints in the statement"
-                )
-        return ""
+        return describe_unmatched(rules, self._pd.stores())
+
+
+def describe_unmatched(rules: Sequence[Rule], stores: Sequence[StoreInfo]) -> str:
+    """Return why PD would reject a rule that no store matches, with advice, or "" if none does."""
+    labels = [dict(store.labels) for store in stores]
+    for rule in rules:
+        if not any(map(rule.matches, labels)):
+            constraints = ", ".join(map(str, rule.constraints))
+            return (
+                f"no store matches the constraints [{private(constraints)}]; first label the "
+                "stores with pd-ctl store label, or change the constraints in the statement"
+            )
+    return ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
+from functools import cached_property
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -27,7 +28,12 @@ from bkctl.restore.cluster.damaged_tables import (
 )
 from bkctl.restore.cluster.space import LOGGED_COPIES, stored_size
 from bkctl.restore.plan import RestorePlan, RestoreRequest, to_export
-from bkctl.restore.tidb.omissions import describe_settings, describe_users
+from bkctl.restore.tidb.omissions import (
+    OmittedSettings,
+    describe_settings,
+    describe_users,
+    read_settings,
+)
 from bkctl.restore.tidb.progress import Digest
 from bkctl.restore.tidb.saved_statistics import SavedStatistics
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
@@ -111,7 +117,7 @@ class BackedUpTables:
 
         `empty_indexes` has (table ID, index ID) for each index whose entries are not in the backup.
         """
-        self._plan, self._empty_indexes = plan, empty_indexes
+        self._plan, self._renames, self._empty_indexes = plan, renames, empty_indexes
         self._lost, self._absent = keys_of(plan.losses.lost), keys_of(plan.losses.absent)
         self._allows_gaps = what.allow_gaps
         self.reader = ChainReader(plan.loaded, what.backup.cipher)
@@ -202,14 +208,17 @@ class BackedUpTables:
             if not each.is_system and each.document.get("state") == PUBLIC
         ]
 
+    @cached_property
+    def settings(self) -> OmittedSettings:
+        """The backup's settings that the restore leaves to the user."""
+        databases = {self._renames.of(e.name, "")[0]: e.document for e in self._databases}
+        return read_settings(self.reader, self._schemas, databases)
+
     def describe_omissions(self, *, with_users: bool) -> Iterator[Message]:
-        """Yield notes on what a restore of whole databases leaves out."""
+        """Yield notes on what the restore leaves out besides the tables."""
         if with_users:
             yield describe_users(self.reader, self._schemas)
-        # Attributes are only in the DDL history, which is too large to read for a single table.
-        if self._databases and (
-            note := describe_settings(self.reader, self._schemas, self._usable)
-        ):
+        if note := describe_settings(self.settings, self._usable):
             yield note
 
     def _examine_damage(self, wanted: TableFilter) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.restore.cluster.checkpoint import Checkpoint
+from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
 from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
@@ -204,6 +205,9 @@ class TableCompleter:
             f"outdated ones, and run: {private('; '.join(statements))}"
         )
         self._tables.notes[each.new_name].append(note)
+        when = "List the conflicting rows, remove the outdated ones, and then run the rest:"
+        own_sql = repair.duplicates_query(table, final, index), *statements
+        self._tables.left_sql.append(LeftSql(Phase.REPAIR, own_sql, when, is_deferred=True))
 
     def _problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
         """Check that a table has `rows` rows; run ADMIN CHECK TABLE too, unless it `is_checked`.
@@ -245,6 +249,10 @@ class TableCompleter:
             self.changed.append(
                 f"table {each.display_name} is restored, but TiDB has not checked {what}, because "
                 f"{e}. Then run: {private(statement)}"
+            )
+            when = "When the cluster's limits allow it, run:"
+            self._tables.left_sql.append(
+                LeftSql(Phase.REPAIR, (statement,), when, is_deferred=True)
             )
 
     def _check_in_zone(self, each: ChosenTable) -> None:

@@ -16,6 +16,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
@@ -51,7 +52,7 @@ class NewTables:
     `left_out` has the reason for each table that is not restored. `notes` lists how TiDB made each
     table differ from its chosen definition. `published` has the tables and views that an earlier
     run gave their final names, and `in_place` those that are loaded under their final names. All
-    are keyed by the table's new name.
+    are keyed by the table's new name. `left_sql` collects statements for the user to run.
     """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
@@ -71,6 +72,7 @@ class NewTables:
         self.notes: dict[TableName, list[Message]] = {each.new_name: [] for each in chosen}
         self.published: dict[TableName, Table] = {}
         self.in_place: set[TableName] = set()
+        self.left_sql: list[LeftSql] = []
 
     @property
     def remaining(self) -> list[ChosenTable]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
+from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.create_tables import NewTables, folded
 from bkctl.restore.tidb.references import plan_own_keys
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
 from bkctl.user_data import private
+
+ENABLE_CHECKS = "SET GLOBAL tidb_enable_check_constraint = ON"
 
 # A missing privilege ends the restore, so that it can be granted before --resume.
 _DENIED = (1044, 1142, 1227, 8121)
@@ -44,7 +47,7 @@ def publish(
     return lost
 
 
-def describe_lost_checks(each: ChosenTable, created: Table) -> Iterator[str]:
+def describe_lost_checks(tables: NewTables, each: ChosenTable, created: Table) -> Iterator[str]:
     """Yield a message if TiDB has `created` a table without its enforced CHECK constraints."""
     name = quoted(*each.new_name)
     statements = [
@@ -53,11 +56,14 @@ def describe_lost_checks(each: ChosenTable, created: Table) -> Iterator[str]:
         if one.enforced
     ]
     if statements and not created.constraints:
-        yield (
-            f"table {each.display_name}: TiDB has discarded its CHECK constraints. In TiDB 7.2 or "
-            "later, run: SET GLOBAL tidb_enable_check_constraint = ON; "
-            f"{private('; '.join(statements))}"
-        )
+        lost = f"table {each.display_name}: TiDB has discarded its CHECK constraints"
+        when = f"{lost}. In TiDB 7.2 or later, run:"
+        _defer(tables, when, ENABLE_CHECKS, *statements)
+        yield f"{when} {ENABLE_CHECKS}; {private('; '.join(statements))}"
+
+
+def _defer(tables: NewTables, when: str, *statements: str) -> None:
+    tables.left_sql.append(LeftSql(Phase.REPAIR, statements, when, is_deferred=True))
 
 
 def _batches(tables: Sequence[ChosenTable], most: int) -> Iterator[list[ChosenTable]]:
@@ -101,11 +107,9 @@ def _add_foreign_keys(
         if folded(own.reference.parent) not in existing:
             yield each, f"{what} is left out: the referenced table does not exist", False
         elif own.left_out:
-            yield (
-                each,
-                f"{what} is left out: {own.left_out}; to enforce it, run: {private(statement)}",
-                False,
-            )
+            when = f"{what} is left out: {own.left_out}; to enforce it, run:"
+            _defer(tables, when, statement)
+            yield each, f"{when} {private(statement)}", False
         else:
             try:
                 if not _has_key(tables.published.get(each.new_name), key):
@@ -113,12 +117,15 @@ def _add_foreign_keys(
             except StatementRejectedError as e:
                 if e.code in _DENIED:
                     raise
-                note = f"{what} is left out: {e}; when that is fixed, run: {private(statement)}"
-                yield each, note, key.is_enforced
+                when = f"{what} is left out: {e}; when that is fixed, run:"
+                _defer(tables, when, statement)
+                yield each, f"{when} {private(statement)}", key.is_enforced
                 continue
             if key.is_enforced and not will_enforce:
                 why = "tidb_enable_foreign_key is not ON; turn it on, drop the key, and run"
-                yield each, f"{what} is not enforced: {why}: {private(statement)}", True
+                when = f"{what} is not enforced: {why}:"
+                _defer(tables, when, statement)
+                yield each, f"{when} {private(statement)}", True
             if not _has_index_for(each.table, key):
                 yield each, f"{what} now has an index, which the original table did not have", False
 

@@ -44,6 +44,7 @@ from bkctl.restore.cluster.space import Space
 from bkctl.restore.cluster.subscribers import find_subscribers
 from bkctl.restore.cluster.verify import VERIFYING
 from bkctl.restore.cluster.workers import LocalWork, local_pool
+from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
 from bkctl.restore.tidb.complete_tables import TableCompleter
@@ -75,6 +76,7 @@ from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_obje
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.restore.tidb.set_statistics import set_statistics
+from bkctl.restore.tidb.settings_sql import SettingsSql
 from bkctl.restore.tidb.ttl import enable_ttl, set_ttl
 from bkctl.restore.tidb.verify import TableVerifier
 from bkctl.tidb.rewrite.compare_created import differences, losses
@@ -154,7 +156,7 @@ class _TableRestore:
         chosen = self._source.chosen
         self._pd = stack.enter_context(PdClient(into.pd, into.tls, stall_seconds=into.deadline))
         check_stores(self._pd, self._warn)
-        self._stores = StoreClient(self._pd)
+        self._stores, self._store_list = StoreClient(self._pd), self._pd.stores()
         self._sql = stack.enter_context(RestoreSession(request.sql))
         digest = restore_digest(self._pd.cluster_id, plan.end_ts, chosen)
         description = f"{selection_of(into.what, plan)} with --tidb ({len(chosen):,} selected)"
@@ -678,7 +680,7 @@ class _TableRestore:
         found = self._tables.published | created
         for each in self._tables.remaining:
             if each.new_name in found and each.new_name not in self._problems:
-                self._changed += describe_lost_checks(each, found[each.new_name])
+                self._changed += describe_lost_checks(self._tables, each, found[each.new_name])
         if not self._request.into.disable_ttl:
             done = (e for e in self._tables.remaining if e.new_name not in self._problems)
             self._ttl_errors = enable_ttl(self._sql, done)
@@ -739,4 +741,15 @@ class _TableRestore:
             notes=tuple(self._notes),
             run_id=self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),
+        )
+
+    def _left_sql(self, results: list[RestoredTable]) -> tuple[LeftSql, ...]:
+        """Return all statements that the restore leaves to the user."""
+        done = [each for each in self._tables.remaining if each.new_name not in self._problems]
+        put_back = "Put the partitions' rows back into the live table, once and in one session:"
+        return (
+            LeftSql(Phase.ROWS, tuple(self._statements), put_back),
+            LeftSql(Phase.TTL, tuple(each.enable_ttl for each in results if each.enable_ttl)),
+            *SettingsSql(self._source.settings, done, self._store_list).parts(),
+            *self._tables.left_sql,
         )

@@ -51,6 +51,8 @@ class ChosenTable(Struct, frozen=True):
     - `had_ttl`: whether its TTL was on. It is off in `table`.
     - `had_full_counter`: whether its next AUTO_INCREMENT value did not fit it. TiDB reserves IDs in
       blocks, so the source may still have had free ones. The value is 1 in `table`.
+    - `original`: the definition with the policies and columnar indexes that `table` lacks.
+    - `affinity`: the level of its AFFINITY option, if it had one.
     """
 
     old_name: TableName
@@ -66,6 +68,8 @@ class ChosenTable(Struct, frozen=True):
     definition_size: int = 0
     had_ttl: bool = False
     had_full_counter: bool = False
+    original: Table | None = None
+    affinity: str = ""
 
     @property
     def source_ids(self) -> tuple[int, ...]:
@@ -142,6 +146,7 @@ def choose_tables(
             kept = replace(kept, auto_inc_id=1)
         if is_cached := bool(table.document.get("cache_table_status")):
             notes.append("the restored table is not cached, unlike the original")
+        affinity = table.document.get("affinity")
         own = ChosenTable(
             *about,
             kept,
@@ -152,6 +157,8 @@ def choose_tables(
             definition_size=len(table.stored),
             had_ttl=model.ttl is not None and model.ttl.enable,
             had_full_counter=is_full,
+            original=model,
+            affinity=str(affinity.get("level", "")) if isinstance(affinity, dict) else "",
         )
         chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)
     return tuple(chosen)

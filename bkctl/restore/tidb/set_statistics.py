@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.codec.size import format_size
+from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.restore.tidb.complete_tables import analyze, count_partitions
 from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
@@ -102,6 +103,9 @@ def set_statistics(
             # With the row count, TiDB analyzes the table by itself.
             note = _describe(one, why)
             tables.notes[one.chosen.new_name].append(note if one.failure else routine(note))
+            if one.failure or not one.copy.done or one.lacks_statistics:
+                statement = f"ANALYZE TABLE {quoted(*one.chosen.new_name)}"
+                tables.left_sql.append(LeftSql(Phase.STATISTICS, (statement,)))
 
 
 def _describe(table: _Unanalyzed, why: str) -> str:

@@ -101,9 +101,16 @@ class _Partitioning(Struct, frozen=True):
     definitions: list[_PartitionSettings] | None = None
 
 
-class _TiFlashReplica(Struct, frozen=True):
+class TiFlashReplica(Struct, frozen=True):
+    """A table's TiFlash replicas, as TiDB stores them (TiFlashReplicaInfo)."""
+
     count: int = field(name="Count")
     location_labels: list[str] | None = field(name="LocationLabels", default=None)
+
+    def clause(self) -> str:
+        """Return the clause of ALTER TABLE that creates the replicas."""
+        labels = ", ".join(map(string_literal, self.location_labels or ()))
+        return f"SET TIFLASH REPLICA {self.count}" + (labels and f" LOCATION LABELS {labels}")
 
 
 class _Affinity(Struct, frozen=True):
@@ -115,7 +122,7 @@ class _TableSettings(Struct, frozen=True):
 
     policy_ref_info: _PolicyReference | None = None
     partition: _Partitioning | None = None
-    tiflash_replica: _TiFlashReplica | None = None
+    tiflash_replica: TiFlashReplica | None = None
     affinity: _Affinity | None = None
     auto_id_cache: int = 0
     cache_table_status: int = 0
@@ -236,11 +243,9 @@ def _add_table(
             use = PolicyUse(names[each.id], (each.id,), is_partition=True)
             settings.policy_uses.setdefault(each.policy_ref_info.id, []).append(use)
     if (replica := own.tiflash_replica) is not None and replica.count:
-        labels = ", ".join(map(string_literal, replica.location_labels or ()))
-        wanted = f"{replica.count} LOCATION LABELS {labels}" if labels else replica.count
         # TiDB ignores a statement that sets the count that the table already has. Setting 0 also
         # clears the flag that marks the replica as available for queries.
-        removal, creation = (alter(f"SET TIFLASH REPLICA {count}") for count in (0, wanted))
+        removal, creation = alter("SET TIFLASH REPLICA 0"), alter(replica.clause())
         replicas = TiFlashReplicas(table.full_name, removal, creation, replica.count)
         settings.tiflash_replicas.append(replicas)
     clauses = {each.id: f"PARTITION {quoted(each.name)} " for each in table.partitions}

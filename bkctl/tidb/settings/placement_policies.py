@@ -69,8 +69,15 @@ class PlacementPolicy(Struct, frozen=True):
 
     def create_statement(self) -> str:
         """Return SQL that creates the placement policy, in a comment that only TiDB executes."""
-        created = f"CREATE PLACEMENT POLICY IF NOT EXISTS {quoted(self.name.text)}"
-        return " ".join(("/*T![placement]", created, *self._options(), "*/"))
+        return " ".join(("/*T![placement]", self._creation, *self._options(), "*/"))
+
+    def plain_create_statement(self) -> str:
+        """Return SQL that creates the placement policy, without a comment that a client removes."""
+        return " ".join((self._creation, *(self._options() or ["REGIONS=''"])))
+
+    @property
+    def _creation(self) -> str:
+        return f"CREATE PLACEMENT POLICY IF NOT EXISTS {quoted(self.name.text)}"
 
     def _options(self) -> list[str]:
         return [

@@ -11,9 +11,13 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Name
 
 _REQUEST_UNIT_MODE = 1
+_PRIORITIES = {1: "LOW", 16: "HIGH"}
+_ACTIONS = {2: "COOLDOWN", 3: "KILL", 4: "SWITCH_GROUP"}
+_WATCHES = {1: "EXACT", 2: "SIMILAR", 3: "PLAN"}
 
 
 class QueryLimit(Struct, frozen=True):
@@ -29,6 +33,21 @@ class QueryLimit(Struct, frozen=True):
     switch_group_name: str = ""
     watch_type: int = 0
     watch_duration_ms: int = 0
+
+    def clause(self) -> str:
+        """Return the option as SQL."""
+        limits = {
+            "EXEC_ELAPSED": self.exec_elapsed_time_ms and f"'{self.exec_elapsed_time_ms}ms'",
+            "PROCESSED_KEYS": self.processed_keys,
+            "RU": self.request_unit,
+        }
+        parts = [f"{name}={value}" for name, value in limits.items() if value]
+        group = self.switch_group_name and f"({quoted(self.switch_group_name)})"
+        parts.append(f"ACTION={_ACTIONS.get(self.action, 'DRYRUN')}{group}")
+        if watch := _WATCHES.get(self.watch_type):
+            duration = f" DURATION='{self.watch_duration_ms}ms'" * (self.watch_duration_ms > 0)
+            parts.append(f"WATCH={watch}{duration}")
+        return f"QUERY_LIMIT=({' '.join(parts)})"
 
 
 class Background(Struct, frozen=True):
@@ -52,6 +71,18 @@ class ResourceGroup(Struct, frozen=True):
     burst_limit: int = 0
     runaway: QueryLimit | None = None
     background: Background | None = None
+
+    def create_statement(self) -> str:
+        """Return SQL that creates the group if it is missing. Only `default` has BACKGROUND."""
+        parts = [f"CREATE RESOURCE GROUP IF NOT EXISTS {quoted(self.name.text)}"]
+        parts.append(f"RU_PER_SEC={self.ru_per_sec}")
+        if priority := _PRIORITIES.get(self.priority):
+            parts.append(f"PRIORITY={priority}")
+        if self.burst_limit < 0:
+            parts.append("BURSTABLE")
+        if self.runaway is not None:
+            parts.append(self.runaway.clause())
+        return " ".join(parts)
 
     def to_pd_document(self) -> dict[str, object]:
         """Return the group as a document for the HTTP API of PD's resource manager."""

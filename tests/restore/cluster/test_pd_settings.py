@@ -181,3 +181,17 @@ def test_unusual_metadata_is_reported_and_stops_nothing_else(tmp_path: Path) -> 
             assert named in done.stderr
         assert set(cluster.placement.resource_groups) == {"newer"}
         assert cluster.contents() == tidb.at(end).pairs
+
+
+def test_the_saved_file_has_all_statements(chain: Archive, tmp_path: Path) -> None:
+    with Cluster(tmp_path, stores=1) as cluster:
+        done = restore(chain, cluster, tmp_path, "--json")
+    saved, ttl = Path(done.document["sql_file"]), Path(done.document["settings"]["ttl_file"])
+    lines = saved.read_text().splitlines()
+    assert (saved.stat().st_mode & 0o777, " ".join(ttl.read_text().splitlines())) == (
+        0o600,
+        TTL_SQL,
+    )
+    assert [each for each in lines if not each.startswith("--")][3:] == TABLE_SQL
+    assert (" ".join(lines[:3]), f"-- {SSD_SQL}" in lines) == (TTL_SQL, True)
+    assert "-- ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 2 LOCATION LABELS 'zone';" in lines
