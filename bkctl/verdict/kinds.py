@@ -48,6 +48,7 @@ class Overrule(StrEnum):
     LOG_TASK = "log-task"
     INGEST_BUG = "ingest-bug"
     DOWNGRADE = "downgrade"
+    CHECK_CONSTRAINTS = "check-constraints"
     LOST_KEY = "lost-key"
 
 

@@ -37,6 +37,7 @@ class LivingTidb:
         self.problem = ""
         self.is_user_super = True
         self.enforces_foreign_keys = True
+        self.check_setting: str | None = "ON"
         self.ignores_restart = False
         self.is_fast_check_broken = False
         self.check_names: list[str] = []
@@ -62,8 +63,12 @@ class LivingTidb:
             return [*self.tables]
         if statement == "SHOW DATABASES":
             return [(name,) for name in self._databases]
-        if "tidb_enable_foreign_key" in statement:
-            return [("tidb_enable_foreign_key", "ON" if self.enforces_foreign_keys else "OFF")]
+        variables = {
+            "tidb_enable_foreign_key": "ON" if self.enforces_foreign_keys else "OFF",
+            "tidb_enable_check_constraint": self.check_setting,
+        }
+        if statement.startswith("SHOW GLOBAL VARIABLES LIKE"):
+            return [each for each in variables.items() if each[1] and each[0] in statement]
         if "information_schema.check_constraints" in statement:
             return [(name,) for name in self.check_names]
         if statement.startswith(("SELECT MAX(", "SELECT LOW_PRIORITY MAX(")):

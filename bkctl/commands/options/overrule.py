@@ -18,8 +18,8 @@ OverruleOption = Annotated[
         callback=only_if_given,
         help=(
             "Continue despite a refusal, and exit with 8. The refusal names WHAT: findings, "
-            "changefeed, log-task, ingest-bug or downgrade. Repeatable. This option is read only "
-            "from the command line."
+            "changefeed, log-task, ingest-bug, downgrade or check-constraints. Repeatable. This "
+            "option is read only from the command line."
         ),
     ),
 ]

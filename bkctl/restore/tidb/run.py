@@ -47,6 +47,7 @@ from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
+from bkctl.restore.tidb.check_constraints import require_checks
 from bkctl.restore.tidb.complete_tables import TableCompleter
 from bkctl.restore.tidb.create_tables import NewTables, folded, has_other_tables, read_tables
 from bkctl.restore.tidb.flashback import find_flashbacks
@@ -252,6 +253,7 @@ class _TableRestore:
         elif into.resume:
             raise self._checkpoint.missing_error()
         self._tables.check_absent()
+        require_checks(self._sql, self._tables, into.what.verdict, self._caution)
 
     def check(self) -> None:
         """Raise UsageError unless the selected tables can be restored into the cluster."""

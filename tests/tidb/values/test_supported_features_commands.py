@@ -247,8 +247,23 @@ def test_a_check_constraint_is_renamed_if_its_name_is_taken(made: Backup, tmp_pa
 
 def test_a_discarded_check_constraint_needs_attention(made: Backup, tmp_path: Path) -> None:
     with target(made, tmp_path, checked=made.models["checked"] | {"constraint_info": None}) as into:
+        into.tidb.check_setting = None
         done = into.restore("checked", code=8)
+    assert "older than 7.2, and will discard the CHECK constraints of shop.checked" in done.stderr
     assert "ALTER TABLE `shop`.`checked` ADD CONSTRAINT `positive` CHECK (`id` > 0)" in done.stderr
+
+
+def test_nothing_is_loaded_while_tidb_discards_checks(made: Backup, tmp_path: Path) -> None:
+    with target(made, tmp_path, checked=made.models["checked"] | {"constraint_info": None}) as into:
+        into.tidb.check_setting = "OFF"
+        for options in ((), ("--dry-run",)):
+            refused = into.restore("checked", "plain", options=options, code=2)
+            assert "Run SET GLOBAL tidb_enable_check_constraint = ON;" in refused.stderr
+            assert "--overrule check-constraints" in refused.stderr
+        assert not into.sent("CREATE")
+        into.restore("plain")
+        done = into.restore("checked", options=("--overrule", "check-constraints"), code=8)
+    assert "ADD CONSTRAINT `positive`" in done.stderr
 
 
 def test_routine_notes_do_not_lengthen_the_summary(
