@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from bkctl.commands.restore.sql_file import save_sql
 from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
 from bkctl.ui.terminal.output import Page
 from bkctl.user_data import private
@@ -56,11 +55,6 @@ def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
                 f"{label} "
                 f"{'' if kind is SettingKind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
             )
-
-
-def save_ttl_statements(report: SettingsReport, run_id: str) -> Path | None:
-    """Save the statements that turn TTL on again, and return their file, if there is one."""
-    return save_sql([part for each in report.settings for part in each.left_sql()], run_id).ttl
 
 
 def build_document(

@@ -16,6 +16,7 @@ from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.flashback_report import tell_of_flashbacks
+from bkctl.commands.restore.sql_file import save_sql
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -131,9 +132,9 @@ def into_tidb(
             interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_gaps(what, result.plan)
-    ttl_file = None if dry_run else _save_ttl_statements(result)
+    files = save_sql(result.left_sql, result.run_id)
     document = _document(request, result, dry_run=dry_run)
-    document["ttl_file"] = ttl_file and str(ttl_file)
+    document |= files.fields() | {"ttl_file": files.ttl and str(files.ttl)}
     warn_of_skipped(result.plan.warnings)
     record_restore_result(document, result.plan, result.findings)
     for each in result.left_out:
@@ -143,7 +144,8 @@ def into_tidb(
     else:
         page = Page.of_stdout()
         _print(page, request, result, dry_run=dry_run)
-        _print_ttl(page, result, ttl_file)
+        _print_ttl(page, result, files.ttl)
+        files.print(page)
     for message in (*result.problems, *result.notes):
         log.tell_once(message, "note")
     for message in filter(None, (each.warning for each in result.orphans)):
@@ -155,23 +157,6 @@ def into_tidb(
         return DamagedBackupError.exit_code
     lacks_data = bool(result.left_out) or result.plan.is_inexact
     return finished_code(is_partial=lacks_data or document["status"] == "partial")
-
-
-def _save_ttl_statements(result: TablesResult) -> Path | None:
-    from bkctl.commands.restore.pd_settings import save_ttl_statements
-    from bkctl.restore.cluster.pd_settings import (
-        Setting,
-        SettingKind,
-        SettingsReport,
-        SettingStatus,
-    )
-
-    disabled = tuple(
-        Setting(SettingKind.TTL, e.new_name, SettingStatus.DISABLED, sql=(f"{e.enable_ttl};",))
-        for e in result.tables
-        if e.enable_ttl
-    )
-    return save_ttl_statements(SettingsReport(disabled, ()), result.run_id)
 
 
 def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:

@@ -10,6 +10,7 @@ from bkctl.clients.sql import SqlServer
 from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.space import SpaceEstimate
+from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.spec import StorageSpec
 from bkctl.tidb.rewrite.rename_rules import Renames, TableName
@@ -132,6 +133,7 @@ class TablesResult(Struct, frozen=True):
     `pairs_read` counts the pairs that were compared. `statements` put the rows of single
     partitions back into the live tables. `run_id` identifies the cluster and the selection.
     `bypasses_subscriber` means that a log backup task or a changefeed lacks ingested rows.
+    `left_sql` has all statements that the user has to run.
     """
 
     plan: RestorePlan
@@ -151,6 +153,7 @@ class TablesResult(Struct, frozen=True):
     notes: tuple[Message, ...] = ()
     run_id: str = ""
     bypasses_subscriber: bool = False
+    left_sql: tuple[LeftSql, ...] = ()
 
     @property
     def needs_attention(self) -> bool:

@@ -743,6 +743,7 @@ class _TableRestore:
             notes=tuple(self._notes),
             run_id=self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),
+            left_sql=() if self._is_dry_run else self._left_sql(tables),
         )
 
     def _left_sql(self, results: list[RestoredTable]) -> tuple[LeftSql, ...]:

@@ -188,10 +188,7 @@ def test_the_saved_file_has_all_statements(chain: Archive, tmp_path: Path) -> No
         done = restore(chain, cluster, tmp_path, "--json")
     saved, ttl = Path(done.document["sql_file"]), Path(done.document["settings"]["ttl_file"])
     lines = saved.read_text().splitlines()
-    assert (saved.stat().st_mode & 0o777, " ".join(ttl.read_text().splitlines())) == (
-        0o600,
-        TTL_SQL,
-    )
-    assert [each for each in lines if not each.startswith("--")][3:] == TABLE_SQL
-    assert (" ".join(lines[:3]), f"-- {SSD_SQL}" in lines) == (TTL_SQL, True)
+    assert (saved.stat().st_mode & 0o777, ttl.read_text()) == (0o600, f"{TTL_SQL}\n")
+    assert [each for each in lines if not each.startswith("--")] == [TTL_SQL, *TABLE_SQL]
+    assert f"-- {SSD_SQL}" in lines
     assert "-- ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 2 LOCATION LABELS 'zone';" in lines

@@ -31,7 +31,7 @@ def made(tmp_path_factory):
         tidb.create_database("shop")
         models = []
         for name, last_id, fields in (
-            ("expiring", 30000, {"ttl_info": ttl}),
+            ("expiring", 30000, {"ttl_info": ttl, "cache_table_status": 0}),
             ("tiny", 30000, {"cols": [column(1, "id", 515, 1), column(2, "v")]}),
             ("lowered", 99, {}),
             ("large", 1 << 60, large),
