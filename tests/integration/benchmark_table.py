@@ -6,6 +6,7 @@ stderr as it comes. The table has two indexes. The parts are:
     verified      bkctl's defaults, and br with its checksum
     unverified    both without their checks
     transactions  bkctl as on a release that cannot ingest safely, and Lightning's logical mode
+    hosts         bkctl with --topology; its own CPU time and memory are the control machine's
     log           as `verified`, beside a log backup task
 """
 
@@ -26,14 +27,17 @@ from tests.integration.benchmark_confirmation import Benchmark, p99
 from tests.integration.benchmark_stores import TIKV
 from tests.integration.benchmark_tools import CHECKED, UNCONFIRMED, ending_with, in_turn, run_tool
 from tests.integration.cluster import Cluster, Settings
+from tests.integration.hosts import hosts_of
 from tests.integration.programs import Release
 from tests.integration.tools import br
 
 LIGHTNING, IN_TRANSACTIONS = "Lightning", "bkctl, in transactions"
+ON_HOSTS = "bkctl --topology"
 PARTS = {
     "verified": ("bkctl", CHECKED),
     "unverified": ("bkctl --no-verify", "br"),
     "transactions": (IN_TRANSACTIONS, LIGHTNING),
+    "hosts": (ON_HOSTS,),
     "log": ("bkctl", CHECKED),
 }
 AS_IF_UNSAFE = f"""#!{sys.executable}
@@ -113,6 +117,11 @@ class Restores:
             table = "table", "--db", "shop", "--table", "customers"
             return run_tool(tool, cluster, ("restore", *table, "-s", home / "br"))
         words = "restore", "--storage", home / "bkctl", "--tidb", cluster.tidb, "--filter", "shop.*"
+        if tool == ON_HOSTS:
+            with hosts_of(cluster) as (_, topology):
+                run = run_tool("bkctl", cluster, (*words, *topology))
+            print(f"the control machine: {run.cpu:.1f} CPU s, {run.peak / 2**20:.0f} MiB")
+            return run
         return run_tool(tool, cluster, words, home / "unsafe" if tool == IN_TRANSACTIONS else None)
 
 

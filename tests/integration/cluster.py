@@ -238,6 +238,9 @@ class Cluster:
             for process in ended:
                 process.kill()
 
+    def pid(self, name: str) -> int:
+        return self._processes[name].pid
+
     def send_signal(self, name: str, how: int) -> None:
         self._processes[name].send_signal(how)
 

@@ -1,6 +1,8 @@
 """Tables that are ingested beside a log backup task come back from its log, with br and bkctl."""
 
+import shutil
 import signal
+import subprocess
 
 import pytest
 
@@ -28,7 +30,10 @@ BrFolder.write = write_and_die
 """
 
 
-def test_the_log_has_the_ingested_rows(release, tmp_path):
+@pytest.fixture(scope="module")
+def recorded(release, tmp_path_factory):
+    """Return the folder with the log and its two bases, the bases' time, and the true rows."""
+    tmp_path = tmp_path_factory.mktemp("ingested")
     settings = Settings(tikv='log-backup.max-flush-interval = "11s"')
     log, base = tmp_path / "log", tmp_path / "br"
     url = "-s", f"local://{log}"
@@ -61,6 +66,7 @@ def test_the_log_has_the_ingested_rows(release, tmp_path):
             sql.run("DROP DATABASE early")
             br(source, "backup", "full", "-s", base)
             back_up("base")
+            base_ts = sql.tso()
             for ending, options in (("extbackupmeta", ()), ("_1", ("--resume",))):
                 killed = _KILL.format(ending=ending)
                 run_bkctl(*restore("shop"), *options, patch=killed, exit_code=-signal.SIGKILL)
@@ -75,10 +81,30 @@ def test_the_log_has_the_ingested_rows(release, tmp_path):
         br(source, "log", "stop", "--task-name", "pitr")
         br(source, "log", "truncate", *url, "--until", cut, "--clean-up-compactions", "-y")
         assert [*old_files.iterdir()] == []
+    return tmp_path, base_ts, truth
+
+
+def compact(release, log, start_ts, end_ts):
+    encode = release.program("br"), "operator", "base64ify", "-s", f"local://{log}"
+    storage = subprocess.check_output([*encode, "--log-file", log.parent / "br.log"], text=True)
+    words = "--from", str(start_ts), "--until", str(end_ts), "--minimal-compaction-size", "0"
+    # The command starts a status server.
+    (config := log.parent / "ctl.toml").write_text('server.status-addr = "127.0.0.1:0"\n')
+    program = release.program("tikv-ctl"), "--config", config, "compact-log-backup"
+    subprocess.run([*program, *words, "--storage-base64", storage.split()[-1]], check=True)
+    assert [*log.glob("v1/compactions/*/outputs/*.sst")]
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_the_log_has_the_ingested_rows(recorded, release, tmp_path, is_compacted):
+    home, base_ts, truth = recorded
+    log = shutil.copytree(home / "log", tmp_path / "log")
+    if is_compacted:
+        compact(release, log, base_ts, truth.ts)
     with Cluster(tmp_path / "target", release, Settings()) as target:
         target.start()
-        places = *url, "--full-backup-storage", f"local://{base}"
+        places = "-s", f"local://{log}", "--full-backup-storage", f"local://{home / 'br'}"
         br(target, "restore", "point", *places, "--restored-ts", truth.ts)
         with target.sql() as sql:
             sql.assert_restored(truth)
-    assert_exports(truth, "--storage", tmp_path / "base", "--log", log, "--at", truth.ts)
+    assert_exports(truth, "--storage", home / "base", "--log", log, "--at", truth.ts)
