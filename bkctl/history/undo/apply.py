@@ -312,6 +312,7 @@ class UndoApplier:
             counts = self._plan.counts[step.table]
             counts.subtract([step.outcome])
             counts["already_reverted"] += 1
+            self._plan.accounts.subtract(step.accounts)
             self._finish([group], 1)
             return
         if step.guard:
@@ -347,6 +348,7 @@ class UndoApplier:
             if step.action is Action.GUARD:
                 continue
             conflict = Conflict(step.table, step.row, reason, step.values)
+            self._plan.accounts.subtract(step.accounts)
             if step.outcome:
                 rows += 1
                 self._plan.counts[step.table].subtract(

@@ -13,15 +13,12 @@ from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import ClusterError, UsageError
+from bkctl.history.undo.accounts import ACCOUNT_COLUMNS
 from bkctl.history.undo.steps import UndoPlan
 
 _FLUSH = "FLUSH PRIVILEGES"
-_PRIVILEGES = (
-    *("user", "db", "tables_priv", "columns_priv"),
-    *("global_priv", "global_grants", "role_edges", "default_roles"),
-)
 RELOADS = {
-    **{f"mysql.{name}": _FLUSH for name in _PRIVILEGES},
+    **dict.fromkeys(ACCOUNT_COLUMNS, _FLUSH),
     "mysql.bind_info": "ADMIN RELOAD BINDINGS",
     "mysql.expr_pushdown_blacklist": "ADMIN RELOAD EXPR_PUSHDOWN_BLACKLIST",
     "mysql.opt_rule_blacklist": "ADMIN RELOAD OPT_RULE_BLACKLIST",

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from bkctl.export.formats.value_literals import INVALID_ENUM, NULL, for_any_zone, for_utc
 from bkctl.history.changes import decoding
 from bkctl.history.schemas import Definition
+from bkctl.history.undo.accounts import AccountColumns
 from bkctl.history.undo.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
 from bkctl.history.undo.partial_indexes import is_covered
@@ -108,6 +109,7 @@ class TableStatements:
         self._exact = [exact_value(each) for each in self._stored]
         self._enums = [n for n, each in enumerate(self.columns) if each.type.kind == kinds.ENUM]
         self.places = {each.name.folded: n for n, each in enumerate(self.columns)}
+        self._accounts = AccountColumns.of(self.name, self.places)
         self.primary = self.sources_of(each.name.folded for each in self.model.primary_columns)
         self._dates = self.sources_of(self.expressions.partition_dates)
         self.automatic = {n for n, each in enumerate(self.columns) if each.has(ON_UPDATE_NOW)}
@@ -312,6 +314,9 @@ class TableStatements:
         if time_zone != UTC:
             step = replace(step, settings=[f"time_zone = {string_literal(time_zone)}"])
         written = None if action is _DELETE else wanted
+        if self._accounts:
+            removed = None if action is _INSERT else current
+            step = replace(step, accounts=self._accounts.changes(removed, written))
         if self._may_be_lenient or (self._enums and written and INVALID_ENUM in written):
             return self._with_mode(step, row, written, columns)
         return step

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.history.scratch import Inserter
 from bkctl.history.sources.omissions import Omissions
+from bkctl.history.undo.accounts import AccountChange, ChangedAccounts
 from bkctl.history.undo.marks import MARK_SETTINGS
 from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
 from bkctl.verdict.notice import Message
@@ -111,6 +112,7 @@ class Step(Struct, frozen=True, gc=False, array_like=True):
     - `guard`: the foreign key check, for a step that has no statement.
     - `may_be_strict`: the last setting is a lenient SQL mode that only some rows need.
     - `lenient_check`: a query that must also find a row if the statement did need that mode, or "".
+    - `accounts`: the accounts that it changes, if the table has their privileges.
     """
 
     action: Action
@@ -127,6 +129,7 @@ class Step(Struct, frozen=True, gc=False, array_like=True):
     guard: Guard | None = None
     may_be_strict: bool = False
     lenient_check: str = ""
+    accounts: Sequence[AccountChange] = ()
 
     @property
     def first_attempt(self) -> Step:
@@ -192,6 +195,7 @@ class UndoPlan:
             "CREATE TABLE remarks (kind, remark)"
         )
         self._added = 0
+        self.accounts = ChangedAccounts(database)
         self.counts: dict[str, Counter[str]] = defaultdict(Counter)
         self.left_out: dict[str, str] = {}
         """The reason why a changed table cannot be reverted, by its name."""
@@ -241,6 +245,8 @@ class UndoPlan:
                     size += 1
                 if step.outcome:
                     self.counts[step.table][step.outcome] += 1
+                if step.accounts:
+                    self.accounts.add(step.accounts)
             if size:
                 self._added = number
                 id = (_ALONE if size > _PAGE_STEPS else kind) << _NUMBER_BITS | number
@@ -269,6 +275,7 @@ class UndoPlan:
             "DELETE FROM groups; DELETE FROM remarks WHERE kind != 'Conflict'"
         )
         self.reloads.clear()
+        self.accounts.clear()
         for counts in self.counts.values():
             for outcome in _REVERTED:
                 counts[outcome] = 0
@@ -278,6 +285,7 @@ class UndoPlan:
         for table, counts in earlier.counts.items():
             self.counts[table].update({outcome: counts[outcome] for outcome in _REVERTED})
             self.counts[table]["already_reverted"] = counts["already_reverted"]
+        self.accounts.add_all(earlier.accounts)
         general = {each for each in self.assumptions() if each.row is None}
         remarks: Iterable[Conflict | LaterWrite | Assumption] = chain(
             (each for each in earlier.conflicts() if each.is_overwritten),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, groupby, islice
 
 import msgspec
 
@@ -27,10 +27,12 @@ _PLANNED = (
 _APPLIED = ("deleted", "updated", "inserted", "already reverted", "in conflict", "overwritten")
 _STATEMENT = ("table", "sql", "settings")
 _MAX_VALUE = 200
+_MOST_ACCOUNTS = 50
+_DONE = {"create": "created", "drop": "dropped", "reset": "reset"}
 
 
 def summary_lines(plan: UndoPlan, *, is_applied: bool) -> Iterator[str]:
-    """Yield a line per table with the numbers of rows that an undo changes or would change."""
+    """Yield a line per table with the numbers of changed rows, and name the changed accounts."""
     for table, counts in plan.counts.items():
         listed = [
             f"{format_count(counts[outcome], 'row')} {label}"
@@ -38,6 +40,12 @@ def summary_lines(plan: UndoPlan, *, is_applied: bool) -> Iterator[str]:
             if counts[outcome]
         ]
         yield f"{private(table)}: {', '.join(listed) or 'no row is reverted'}"
+    for action, accounts in groupby(plan.accounts, lambda each: each[1]):
+        names = (account for account, _ in accounts)
+        shown = private(printable(", ".join(islice(names, _MOST_ACCOUNTS))))
+        more = sum(1 for _ in names)
+        label = _DONE[action] if is_applied else f"to {action}"
+        yield f"accounts {label}: {shown}" + f" and {more:,} more (see --json)" * bool(more)
 
 
 def print_script(
@@ -101,6 +109,7 @@ def print_undo_json(
     print_json_lists(
         [
             ("tables", _rows(("table", *_OUTCOMES), tables)),
+            ("accounts", _rows(("account", "action"), plan.accounts)),
             ("left_out", _rows(("table", "reason"), plan.left_out.items())),
             ("remaining_damage", _rows(("table", "reason"), plan.remaining)),
             (
@@ -118,7 +127,7 @@ def print_undo_json(
 
 
 def _rows(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> OutputRows:
-    return OutputRows(columns, rows, data=("table", "row", "values", "columns", "sql"))
+    return OutputRows(columns, rows, data=("table", "row", "values", "columns", "sql", "account"))
 
 
 def _row_lines(plan: UndoPlan) -> Iterator[str]:
