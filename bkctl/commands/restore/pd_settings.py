@@ -42,24 +42,23 @@ def describe_failures(report: SettingsReport, *, dry_run: bool) -> Iterator[str]
         )
 
 
-def describe_warnings(report: SettingsReport, *, dry_run: bool) -> Iterator[str]:
+def describe_warnings(report: SettingsReport, sql_file: Path | None = None) -> Iterator[str]:
     """Yield warnings about TiDB settings to check after a restore, such as TiFlash replicas.
 
     Settings that PD rejected are reported by `describe_failures` instead.
     """
     yield from report.problems
+    place = sql_file or "this command's output"
     for kind, label in _LABELS.items():
         if manual := report.select(SettingStatus.MANUAL, kind):
             yield (
-                "these settings take effect only after you run the SQL in this command's output: "
+                f"these settings take effect only after you run the SQL in {place}: "
                 f"{label} "
                 f"{'' if kind is SettingKind.PLACEMENT_POLICY else 'of '}{_list_names(manual)}"
             )
 
 
-def build_document(
-    report: SettingsReport, ttl_file: Path | None, *, dry_run: bool
-) -> dict[str, object]:
+def build_document(report: SettingsReport, ttl_file: Path | None) -> dict[str, object]:
     """Convert the report about restored TiDB settings into a JSON object for the --json output."""
     return {
         "items": [
@@ -73,7 +72,7 @@ def build_document(
             for each in report.settings
         ],
         "ttl_file": ttl_file and str(ttl_file),
-        "warnings": list(describe_warnings(report, dry_run=dry_run)),
+        "warnings": list(describe_warnings(report)),
     }
 
 

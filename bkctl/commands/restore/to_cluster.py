@@ -207,7 +207,7 @@ def into_cluster(
     files = SqlFiles() if dry_run else save_sql(left, result.run_id)
     document |= files.fields()
     document["settings"] = (
-        restore_settings.build_document(settings, files.ttl, dry_run=dry_run) if settings else None
+        restore_settings.build_document(settings, files.ttl) if settings else None
     )
     warn_of_skipped(result.plan.warnings)
     record_restore_result(document, result.plan, result.findings, failures)
@@ -222,9 +222,7 @@ def into_cluster(
         files.print(page)
     for message in result.repair.problems:
         log.warning("note", message)
-    for message in (
-        restore_settings.describe_warnings(settings, dry_run=dry_run) if settings else ()
-    ):
+    for message in restore_settings.describe_warnings(settings, files.all) if settings else ():
         log.warning("settings", message)
     for message in failures:
         log.error("settings", message)

@@ -93,7 +93,7 @@ class TtlSwitch:
             for table in tables:
                 setting = Setting(SettingKind.TTL, table.name, SettingStatus.ENABLED, where)
                 if self._request.disable_ttl:
-                    sql = (table.enable_statement,)
+                    sql = table.enable_statements
                     setting = replace(setting, status=SettingStatus.DISABLED, sql=sql)
                 yield setting
 

@@ -9,9 +9,10 @@ from msgspec import Struct, field
 
 from bkctl.errors import CorruptionError
 from bkctl.repository.read.chain_reader import ChainReader
+from bkctl.repository.read.table_key_ranges import databases_named_in
 from bkctl.restore.cluster.system_tables import UNREADABLE, has_accounts
 from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.storage.base import DeniedError, UnreadableFileError
+from bkctl.storage.base import DeniedError, NotFoundError, UnreadableFileError
 from bkctl.tidb.row.decode import text_in_row
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader
 from bkctl.tidb.schema.table_info import PolicyRef
@@ -71,8 +72,10 @@ def read_settings(
     chain: ChainReader, schemas: SchemaReader, databases: Mapping[str, Document]
 ) -> OmittedSettings:
     """Read the settings. `databases` has those that are restored whole, by their new names."""
-    found = OmittedSettings(bool(databases), {each.name.lower() for each in schemas.databases})
+    found = OmittedSettings(bool(databases))
     try:
+        known = schemas.databases or databases_named_in(chain.newest[0])
+        found.database_names = {each.name.lower() for each in known}
         for name, document in databases.items():
             if isinstance(policy := document.get("policy_ref_info"), dict):
                 found.database_policies[name] = msgspec.convert(policy, PolicyRef).name.text
@@ -85,7 +88,13 @@ def read_settings(
             groups = read_resource_groups(schemas.records, found.problems)
             found.resource_groups += (each for each in groups if each.name.folded != "default")
             found.attributes = read_attributes(schemas.records, found.problems.append)
-    except (CorruptionError, DeniedError, UnreadableFileError, msgspec.MsgspecError) as e:
+    except (
+        CorruptionError,
+        DeniedError,
+        NotFoundError,
+        UnreadableFileError,
+        msgspec.MsgspecError,
+    ) as e:
         found.error = str(e)
     return found
 

@@ -26,7 +26,7 @@ class TtlTable(Struct, frozen=True):
     meta_key: bytes
     enabled: bytes
     disabled: bytes
-    enable_statement: str
+    enable_statements: tuple[str, ...]
 
 
 def read_ttl_tables(records: Records, warn: Callable[[str], None]) -> Iterator[TtlTable]:
@@ -53,5 +53,5 @@ def _with_ttl(table: TableInfo) -> TtlTable | None:
         return None
     disabled = msgspec.json.encode(members | {"ttl_info": ttl | {"enable": False}})
     is_cached = bool(msgspec.json.decode(members.get("cache_table_status", b"0")))
-    enable = " ".join(alter_statements(table, "TTL_ENABLE='ON'", is_cached=is_cached))
+    enable = alter_statements(table, "TTL_ENABLE='ON'", is_cached=is_cached)
     return TtlTable(table.full_name, table.meta_key, table.stored, disabled, enable)

@@ -20,9 +20,9 @@ pytestmark = pytest.mark.usefixtures("at_once")
 
 GROUP_PATH = "/resource-manager/api/v1/config/group"
 SSD_SQL = "ALTER PLACEMENT POLICY `ssd` CONSTRAINTS='[+disk=ssd]';"
-TTL_SQL = " ".join(
+TTL_SQL = [
     f"ALTER TABLE `test`.`expiring` {each};" for each in ("NOCACHE", "TTL_ENABLE='ON'", "CACHE")
-)
+]
 MOVED_COUNTER = {meta_key(b"DB:2", b"IID:105"): b"4000"}
 TABLE_SQL = [
     "ALTER TABLE `test`.`placed` PARTITION `P0` ATTRIBUTES='merge_option=deny';",
@@ -124,7 +124,7 @@ def test_a_dry_run_prints_the_sql_and_changes_nothing(chain: Archive, tmp_path: 
     with Cluster(tmp_path, stores=1) as cluster:
         planned = restore(chain, cluster, tmp_path, "--dry-run")
         assert planned.code == 0, planned.stderr
-        assert re.findall("(?m)^  (ALTER .*;)", planned.stdout) == [SSD_SQL, *TABLE_SQL, TTL_SQL]
+        assert re.findall("(?m)^  (ALTER .*;)", planned.stdout) == [SSD_SQL, *TABLE_SQL, *TTL_SQL]
         assert re.search("-- .* REPLICA 2 LOCATION LABELS 'zone';", planned.stdout)
         assert "no store matches the constraints [+disk=ssd]" in planned.stdout
         assert "resource groups would be restored: Night" in planned.stdout
@@ -188,7 +188,7 @@ def test_the_saved_file_has_all_statements(chain: Archive, tmp_path: Path) -> No
         done = restore(chain, cluster, tmp_path, "--json")
     saved, ttl = Path(done.document["sql_file"]), Path(done.document["settings"]["ttl_file"])
     lines = saved.read_text().splitlines()
-    assert (saved.stat().st_mode & 0o777, ttl.read_text()) == (0o600, f"{TTL_SQL}\n")
-    assert [each for each in lines if not each.startswith("--")] == [TTL_SQL, *TABLE_SQL]
-    assert f"-- {SSD_SQL}" in lines
+    assert (saved.stat().st_mode & 0o777, ttl.read_text().splitlines()) == (0o600, TTL_SQL)
+    assert [each for each in lines if not each.startswith("--")] == [*TTL_SQL, *TABLE_SQL]
+    assert (f"-- {SSD_SQL}" in lines, f"run the SQL in {saved}: " in done.stderr) == (True, True)
     assert "-- ALTER TABLE `test`.`fl``ash` SET TIFLASH REPLICA 2 LOCATION LABELS 'zone';" in lines

@@ -1,9 +1,12 @@
 """`restore --tidb` saves all SQL that it leaves to the user in one private file."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.url import open_storage, parse_storage
 from tests.support.restore.settings_backup import made as made
 from tests.support.restore.tables import in_use, restore
 from tests.tidb.made import name_of
@@ -54,3 +57,20 @@ def test_one_table_gets_only_its_own_settings(made, tmp_path):
     assert "ALTER TABLE `shop`.`old` PLACEMENT POLICY=`five`;" in text
     assert "SELECT /*+ use_index(`old` `k`)*/ `old`.`v` FROM `shop`.`old` WHERE" in text
     assert not [each for each in ("DATABASE", "RESOURCE", "s``sd", "orders") if each in text]
+
+
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_damaged_bindings_do_not_withhold_a_table(made, tmp_path, is_missing):
+    made = made._replace(repository=shutil.copytree(made.repository, tmp_path / "backups"))
+    with open_storage(parse_storage(str(made.repository))) as storage:
+        files = open_chain(storage).newest[1].files
+    own = max(files, key=lambda each: each.start_key)  # The bindings have the last Region.
+    (path,) = made.repository.rglob(Path(own.name).name)
+    path.unlink()
+    if not is_missing:
+        path.write_bytes(bytes(own.size))
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        # Any missing file stops the planning of a restore.
+        options = ["--skip-damaged"] * is_missing
+        done = restore(made, cluster, sql, "--filter", "shop.orders", *options)
+    assert (done.code, "cannot read which" in done.stderr) == (0, True), done.stderr

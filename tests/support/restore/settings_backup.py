@@ -59,7 +59,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
             row = row_v2({2: query.encode(), 3: status.encode()})
             tidb.put(row_key(bindings["id"], number(handle)), row)
         end_ts = tidb.mark()
-        store.set_regions([(2, b"", b"", 1)])
+        cut = row_key(bindings["id"], number(0))
+        store.set_regions([(2, b"", cut, 1), (3, cut, b"", 1)])
         store.write_region_map(folder / "store.regions.json")
     with inline():
         backup(folder / "store", folder / "backups", end_ts=end_ts, name="all")
