@@ -17,10 +17,23 @@ if TYPE_CHECKING:
     from bkctl.codec.proto.etcd_pb2_grpc import LeaseStub
 
 
-def grant(pd: PdClient, seconds: int) -> int:
-    """Return the ID of a new lease that expires `seconds` after its last renewal."""
-    request = LeaseGrantRequest(TTL=seconds)
-    return pd.ask_leader(lambda to, timeout: _stub(to).LeaseGrant(request, timeout=timeout)).ID
+def grant(pd: PdClient, seconds: int, lease: int = 0) -> int:
+    """Return the ID of a lease that expires `seconds` after its last renewal.
+
+    That is `lease`, which may exist already, or else a new one.
+    """
+    import grpc
+
+    def ask(to: grpc.Channel, timeout: float) -> int:
+        try:
+            request = LeaseGrantRequest(TTL=seconds, ID=lease)
+            return _stub(to).LeaseGrant(request, timeout=timeout).ID
+        except grpc.RpcError as e:
+            if not (lease and isinstance(e, grpc.Call) and "already exists" in e.details()):
+                raise
+            return lease
+
+    return pd.ask_leader(ask)
 
 
 def renew(pd: PdClient, lease: int) -> bool:

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x62kctl/codec/proto/etcd.proto\x12\x0c\x65tcdserverpb\"=\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\"&\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x05 \x01(\x0c\"B\n\rRangeResponse\x12#\n\x03kvs\x18\x02 \x03(\x0b\x32\x16.etcdserverpb.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\" \n\x11LeaseGrantRequest\x12\x0b\n\x03TTL\x18\x01 \x01(\x03\"\x1a\n\x0cLeaseRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\"(\n\rLeaseResponse\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x32H\n\x02KV\x12\x42\n\x05Range\x12\x1a.etcdserverpb.RangeRequest\x1a\x1b.etcdserverpb.RangeResponse\"\x00\x32\xbe\x02\n\x05Lease\x12L\n\nLeaseGrant\x12\x1f.etcdserverpb.LeaseGrantRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00\x12H\n\x0bLeaseRevoke\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00\x12O\n\x0eLeaseKeepAlive\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00(\x01\x30\x01\x12L\n\x0fLeaseTimeToLive\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1c\x62kctl/codec/proto/etcd.proto\x12\x0c\x65tcdserverpb\"=\n\x0cRangeRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\r\n\x05limit\x18\x03 \x01(\x03\"&\n\x08KeyValue\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\r\n\x05value\x18\x05 \x01(\x0c\"B\n\rRangeResponse\x12#\n\x03kvs\x18\x02 \x03(\x0b\x32\x16.etcdserverpb.KeyValue\x12\x0c\n\x04more\x18\x03 \x01(\x08\",\n\x11LeaseGrantRequest\x12\x0b\n\x03TTL\x18\x01 \x01(\x03\x12\n\n\x02ID\x18\x02 \x01(\x03\"\x1a\n\x0cLeaseRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\"(\n\rLeaseResponse\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x32H\n\x02KV\x12\x42\n\x05Range\x12\x1a.etcdserverpb.RangeRequest\x1a\x1b.etcdserverpb.RangeResponse\"\x00\x32\xbe\x02\n\x05Lease\x12L\n\nLeaseGrant\x12\x1f.etcdserverpb.LeaseGrantRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00\x12H\n\x0bLeaseRevoke\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00\x12O\n\x0eLeaseKeepAlive\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00(\x01\x30\x01\x12L\n\x0fLeaseTimeToLive\x12\x1a.etcdserverpb.LeaseRequest\x1a\x1b.etcdserverpb.LeaseResponse\"\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,13 +38,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RANGERESPONSE']._serialized_start=149
   _globals['_RANGERESPONSE']._serialized_end=215
   _globals['_LEASEGRANTREQUEST']._serialized_start=217
-  _globals['_LEASEGRANTREQUEST']._serialized_end=249
-  _globals['_LEASEREQUEST']._serialized_start=251
-  _globals['_LEASEREQUEST']._serialized_end=277
-  _globals['_LEASERESPONSE']._serialized_start=279
-  _globals['_LEASERESPONSE']._serialized_end=319
-  _globals['_KV']._serialized_start=321
-  _globals['_KV']._serialized_end=393
-  _globals['_LEASE']._serialized_start=396
-  _globals['_LEASE']._serialized_end=714
+  _globals['_LEASEGRANTREQUEST']._serialized_end=261
+  _globals['_LEASEREQUEST']._serialized_start=263
+  _globals['_LEASEREQUEST']._serialized_end=289
+  _globals['_LEASERESPONSE']._serialized_start=291
+  _globals['_LEASERESPONSE']._serialized_end=331
+  _globals['_KV']._serialized_start=333
+  _globals['_KV']._serialized_end=405
+  _globals['_LEASE']._serialized_start=408
+  _globals['_LEASE']._serialized_end=726
 # @@protoc_insertion_point(module_scope)

@@ -16,6 +16,7 @@ from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.flashback_report import tell_of_flashbacks
+from bkctl.commands.restore.replace_report import print_replacement, replacement_fields
 from bkctl.commands.restore.sql_file import save_sql
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.cross_check import print_cross_check
@@ -144,6 +145,7 @@ def into_tidb(
     else:
         page = Page.of_stdout()
         _print(page, request, result, dry_run=dry_run)
+        print_replacement(page, result.replacement, dry_run=dry_run)
         _print_ttl(page, result, files.ttl)
         files.print(page)
     for message in (*result.problems, *result.notes):
@@ -198,6 +200,7 @@ def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -
         "statements": list(result.statements),
         "orphans": [asdict(each) for each in result.orphans],
         "subscriber_warnings": list(result.warnings),
+        **replacement_fields(result.replacement),
         **read_place_fields(result.route),
         **damage_report.ranges_document(result.plan),
     }

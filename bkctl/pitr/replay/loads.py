@@ -12,7 +12,12 @@ from bkctl.pitr.replay.restore_registry import registered_restores
 from bkctl.pitr.replay.restored_tables import RestoredTables, is_created_by_br
 from bkctl.pitr.replay.table_events import TableEvents, decode_json
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.tidb.schema.ingest_record import INGEST_RECORDS, TEMPORARY_SUFFIX, IngestRecord
+from bkctl.tidb.schema.ingest_record import (
+    INGEST_RECORDS,
+    REPLACED_SUFFIX,
+    TEMPORARY_SUFFIX,
+    IngestRecord,
+)
 
 
 class Load(Struct, frozen=True):
@@ -71,7 +76,10 @@ class RecordedLoads:
                 created = lacking(each.job.resulting_ids, each.commit_ts, is_by_br=True)
                 yield created, Load.by("br restore", ts)
             elif TEMPORARY_SUFFIX.search(query):
-                ingested = (own for own in each.job.resulting_ids if own not in self.logged)
+                # The RENAME of --replace also has the old tables.
+                new = (e for e in each.job.tables if not REPLACED_SUFFIX.search(e.name.text))
+                ids = (own for e in new for own in (e.id, *(part.id for part in e.partitions)))
+                ingested = (own for own in ids if own not in self.logged)
                 yield lacking(ingested, ts, is_by_br=False), Load.by("bkctl restore --tidb", ts)
         for restore in self._log.log.restores:
             first, last = restore.times.first, restore.times.last

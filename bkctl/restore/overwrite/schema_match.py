@@ -33,6 +33,8 @@ from bkctl.tidb.values.import_jobs import (
 from bkctl.user_data import private
 from bkctl.verdict.kinds import Flag
 
+_TO_REPLACE = "To replace whole tables, specify --tidb HOST:4000 --replace in place of --as-new"
+
 _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4
 
@@ -113,9 +115,9 @@ def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) 
     backup_tables, skipped = _without_gaps(selected, asked, covered, allow_gaps=what.allow_gaps)
     found = SchemaReader(now.pairs)
     by_id = _by_id(found.all_tables(), found)
-    tables = [_match_current_table(table, by_id) for table in backup_tables]
     if chain.newest[1].cluster_id not in (0, now.pd.cluster_id):
-        _check_names(backup_tables, tables)
+        _check_names(backup_tables, by_id)
+    tables = [_match_current_table(table, by_id) for table in backup_tables]
     keys = (
         KeySet.of(chained.from_iterable(_table_key_ranges(table).ranges for table in backup_tables))
         & asked
@@ -168,7 +170,8 @@ def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> T
         )
         raise UsageError(
             f"table {private(name)} {was_dropped_or_truncated} since the backup; --as-new can "
-            f"restore rows only into the original table, so {advice_to_exclude_table}"
+            f"restore rows only into the original table, so {advice_to_exclude_table}. "
+            f"{_TO_REPLACE}"
         ).advising(to_export())
     if schema_change := change_between(in_backup, now):
         raise UsageError(
@@ -183,14 +186,20 @@ def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> T
     return now
 
 
-def _check_names(in_backup: list[TableInfo], current: list[TableInfo]) -> None:
-    """Raise UsageError if an ID of another cluster's backup may belong to an unrelated table."""
-    for old, now in zip(in_backup, current, strict=True):
+def _check_names(in_backup: list[TableInfo], by_id: dict[int, TableInfo]) -> None:
+    """Raise UsageError unless the IDs of another cluster's backup belong to the same tables."""
+    for old in in_backup:
+        if (now := by_id.get(old.id)) is None:
+            raise UsageError(
+                "the backup is of another cluster, and no table here has the ID of its table "
+                f"{private(old.full_name)}; check --pd. {_TO_REPLACE}"
+            ).advising(to_export())
         if old.full_name.lower() != now.full_name.lower():
             raise UsageError(
                 "the backup is of another cluster, and the ID of its table "
                 f"{private(old.full_name)} belongs to {private(now.full_name)} here; check --pd. "
-                "If it is the same table, first give it its old name with RENAME TABLE"
+                "If it is the same table, first give it its old name with RENAME TABLE. "
+                f"{_TO_REPLACE}"
             )
 
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
-from bkctl.errors import UsageError
+from bkctl.errors import Advice, UsageError
 from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.tidb.load import LAYOUT
@@ -30,8 +30,9 @@ from bkctl.tidb.schema.table_info import Table, read_model
 from bkctl.user_data import private
 from bkctl.verdict.notice import Message, Notify, routine
 
-_MAX_NAME = 64
-_IDS = 1 << 24
+MAX_NAME = 64
+STAMPS = 1 << 24
+_MOST_NAMED = 200
 _SYNTAX_ERROR, _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1064, 1193, 3822
 _NOT_SUPER = (1227, 8121)
 # Session variables that some TiDB versions require for creating these kinds of tables.
@@ -51,8 +52,9 @@ class NewTables:
 
     `left_out` has the reason for each table that is not restored. `notes` lists how TiDB made each
     table differ from its chosen definition. `published` has the tables and views that an earlier
-    run gave their final names, and `in_place` those that are loaded under their final names. All
-    are keyed by the table's new name. `left_sql` collects statements for the user to run.
+    run gave their final names, and `in_place` those that are loaded under their final names.
+    `replaced` has the definitions of the cluster's tables that --replace replaces. All are keyed by
+    the table's new name. `left_sql` collects statements for the user to run.
     """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
@@ -65,13 +67,14 @@ class NewTables:
         self._made: dict[TableName, str] = {}
         self._complete: set[TableName] = set()
         self._temporary = {
-            each.new_name: _temporary_name(each.new_name, stamp % _IDS, number)
+            each.new_name: name_while_loading(each.new_name, stamp % STAMPS, number)
             for number, each in enumerate(chosen)
         }
         self.left_out = {each.new_name: each.refusal for each in chosen if each.refusal}
         self.notes: dict[TableName, list[Message]] = {each.new_name: [] for each in chosen}
         self.published: dict[TableName, Table] = {}
         self.in_place: set[TableName] = set()
+        self.replaced: dict[TableName, Table] = {}
         self.left_sql: list[LeftSql] = []
 
     @property
@@ -112,7 +115,7 @@ class NewTables:
             ) from None
 
     def check_absent(self) -> None:
-        """Raise UsageError if a table to be restored already exists in the cluster."""
+        """Raise UsageError if tables to be restored already exist in the cluster."""
         existing = self.existing(each.new_name for each in self.remaining)
         taken = [
             each
@@ -122,13 +125,17 @@ class NewTables:
         ]
         if not taken:
             return
+        names, more = ", ".join(e.display_name for e in taken[:_MOST_NAMED]), taken[_MOST_NAMED:]
+        what = f"{names} is in the cluster already"
+        if len(taken) > 1:
+            what = f"{len(taken):,} tables are in the cluster already: {names}"
         refusal = UsageError(
-            f"{taken[0].display_name} is in the cluster already, and the restore does not "
-            "overwrite tables. Restore it under another name with --rename, or drop it first"
+            f"{what}{f' and {len(more):,} more' * bool(more)}. Choose other names with --rename, "
+            "or swap the tables with --replace"
         )
-        if any(each.is_copy for each in taken):  # The user has chosen these names.
-            raise refusal
-        raise refusal.advising(renaming((each.old_name for each in taken), "old", existing))
+        if not any(each.is_copy for each in taken):  # Otherwise the user has chosen these names.
+            refusal.advising(renaming((each.old_name for each in taken), "old", existing))
+        raise refusal.advising(Advice("To replace what is in the cluster", {"replace": True}))
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
         """Return the tables that exist in the cluster in any database that occurs in `names`.
@@ -277,7 +284,8 @@ class NewTables:
         )
         taken = {str(row[0]).lower() for row in found}
         table, notes = with_unique_check_names(each.table, table_name, taken)
-        self.notes[each.new_name] += notes
+        if each.new_name not in self.replaced:  # It gets the names back after the swap.
+            self.notes[each.new_name] += notes
         return table
 
     def keep(self, complete: Iterable[TableName]) -> None:
@@ -327,10 +335,11 @@ def _rejected(error: StatementRejectedError) -> str:
     )
 
 
-def _temporary_name(name: TableName, stamp: int, number: int) -> TableName:
+def name_while_loading(name: TableName, stamp: int, number: int) -> TableName:
+    """Return the temporary name of the table at the position `number` in the run `stamp`."""
     database, table = name
     suffix = f"_restoring_{stamp:06x}_{number}"
-    return database, table[: _MAX_NAME - len(suffix)] + suffix
+    return database, table[: MAX_NAME - len(suffix)] + suffix
 
 
 def folded(name: TableName) -> TableName:

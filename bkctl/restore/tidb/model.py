@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from msgspec import Struct
 
@@ -121,6 +121,23 @@ class Orphans(Struct, frozen=True):
         return f"{what}: {self.rows:,}. {advice}" if self.rows else ""
 
 
+class Replacement(Struct, frozen=True):
+    """What --replace has done with the cluster's own tables, or would do.
+
+    - `tables`: for each replaced table and view, the name under which it is kept, or "".
+    - `why_kept`: the reason to keep the old tables, or "".
+    - `drop`: the statement that drops the kept tables, with those of earlier runs, or "".
+    - `children`: the live tables whose foreign keys have moved to new parents.
+    - `staying`: the tables that the filter selects, but that the backup lacks.
+    """
+
+    tables: Mapping[str, str]
+    why_kept: str
+    drop: str
+    children: tuple[str, ...]
+    staying: tuple[str, ...]
+
+
 class TablesResult(Struct, frozen=True):
     """The outcome of `restore --tidb`, with one entry per table in `tables`.
 
@@ -154,6 +171,7 @@ class TablesResult(Struct, frozen=True):
     run_id: str = ""
     bypasses_subscriber: bool = False
     left_sql: tuple[LeftSql, ...] = ()
+    replacement: Replacement | None = None
 
     @property
     def needs_attention(self) -> bool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.tidb.create_tables import NewTables
 from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
-from bkctl.restore.tidb.references import plan_own_keys
+from bkctl.restore.tidb.references import Reference, plan_own_keys
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.user_data import private
@@ -21,8 +21,13 @@ _GRANT = re.compile(rf"GRANT (.+?) ON {_NAME}\.{_NAME} TO ", re.DOTALL)
 _WILDCARDS = {"%": ".*", "_": "."}
 
 
-def check_grants(sql: SqlClient, tables: NewTables, warn: Notify) -> None:
-    """Raise UsageError if SHOW GRANTS, which includes the active roles, lacks a privilege."""
+def check_grants(
+    sql: SqlClient, tables: NewTables, warn: Notify, moved: Sequence[Reference] = ()
+) -> None:
+    """Raise UsageError if SHOW GRANTS, which includes the active roles, lacks a privilege.
+
+    `moved` are the foreign keys of live tables that --replace adds again.
+    """
     try:
         rows = sql.rows("SHOW GRANTS")
     except StatementRejectedError as e:  # as with skip-grant-table
@@ -32,7 +37,7 @@ def check_grants(sql: SqlClient, tables: NewTables, warn: Notify) -> None:
         return
     grants = [found for (text,) in rows if (found := _GRANT.match(str(text)))]
     missing: dict[str, set[str]] = {}
-    for privilege, name in set(_needed(sql, tables)) if grants else ():
+    for privilege, name in set(_needed(sql, tables, moved)) if grants else ():
         if not any(_gives(each, privilege, name) for each in grants):
             missing.setdefault(name[0], set()).add(privilege)
     if missing:
@@ -46,7 +51,13 @@ def check_grants(sql: SqlClient, tables: NewTables, warn: Notify) -> None:
         )
 
 
-def _needed(sql: SqlClient, tables: NewTables) -> Iterator[tuple[str, TableName]]:
+def _needed(
+    sql: SqlClient, tables: NewTables, moved: Sequence[Reference]
+) -> Iterator[tuple[str, TableName]]:
+    for reference in moved:
+        yield from (("ALTER", reference.child), ("REFERENCES", reference.parent))
+    for name, old in tables.replaced.items():
+        yield "ALTER" if old.sequence else "DROP", name
     for each in tables.remaining:
         if each.has_rows:  # No grant for a single table can name the temporary one.
             yield from ((privilege, (each.new_name[0], "")) for privilege in _FOR_TABLES)

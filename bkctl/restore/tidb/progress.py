@@ -65,6 +65,7 @@ class TableProgress(Struct, omit_defaults=True):
     - `is_in_place`: whether it is loaded under its final name.
     - `log_task`: the `id` of the log backup task whose storage gets its ingested files, or "".
     - `is_in_log`: whether a finished record in that storage lists them.
+    - `old_id`: the ID of the cluster's table that it replaces, or 0.
     """
 
     stage: Stage = Stage.NEW
@@ -86,6 +87,7 @@ class TableProgress(Struct, omit_defaults=True):
     log_task: str = ""
     is_in_log: bool = False
     findings: tuple[str, ...] = ()
+    old_id: int = 0
 
     def keep_notes(self, notes: Iterable[Message]) -> None:
         """Record a table's notes for a later run, without the marks of user data."""

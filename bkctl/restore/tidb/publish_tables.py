@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.left_sql import LeftSql, Phase
@@ -10,13 +10,13 @@ from bkctl.restore.tidb.create_tables import NewTables, folded
 from bkctl.restore.tidb.references import plan_own_keys
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
-from bkctl.tidb.schema.table_info import ForeignKey, Index, Table
+from bkctl.tidb.schema.table_info import ForeignKey, Index, Name, Table
 from bkctl.user_data import private
 
 ENABLE_CHECKS = "SET GLOBAL tidb_enable_check_constraint = ON"
 
 # A missing privilege ends the restore, so that it can be granted before --resume.
-_DENIED = (1044, 1142, 1227, 8121)
+DENIED = (1044, 1142, 1227, 8121)
 # TiDB stores the definitions of a statement's tables in one entry, of at most 6 MiB by default.
 _MOST_RENAMED, _MOST_RENAMED_BYTES = 200, 1 << 20
 
@@ -30,9 +30,12 @@ def publish(
     are independent of how the tables are divided into statements. Return a message for each
     foreign key that the source enforced, and that this TiDB rejects or ignores.
     """
-    waiting = [each for each in checked if each.new_name not in tables.in_place]
+    named = tables.in_place | tables.published.keys()
+    waiting = [each for each in checked if each.new_name not in named]
     # A changefeed fails at a statement that renames tables with and without a unique key.
-    for batch in _batches(waiting, 1 if is_replicated else _MOST_RENAMED):
+    for batch in batches(
+        waiting, lambda e: e.definition_size, 1 if is_replicated else _MOST_RENAMED
+    ):
         renames = (f"{quoted(*tables.temporary_name(e))} TO {quoted(*e.new_name)}" for e in batch)
         sql.rows(f"RENAME TABLE {', '.join(renames)}")
     names = {*tables.published, *(each.new_name for each in checked)}
@@ -66,16 +69,21 @@ def _defer(tables: NewTables, when: str, *statements: str) -> None:
     tables.left_sql.append(LeftSql(Phase.REPAIR, statements, when, is_deferred=True))
 
 
-def _batches(tables: Sequence[ChosenTable], most: int) -> Iterator[list[ChosenTable]]:
+def batches[T](
+    tables: Sequence[T],
+    size_of: Callable[[T], int],
+    most: int,
+    most_bytes: int | None = None,
+) -> Iterator[list[T]]:
     """Divide tables into groups of up to `most` that fit into one DDL job."""
-    batch: list[ChosenTable] = []
-    size = 0
+    batch: list[T] = []
+    size, most_bytes = 0, most_bytes or _MOST_RENAMED_BYTES
     for each in tables:
-        if batch and (len(batch) == most or size + each.definition_size > _MOST_RENAMED_BYTES):
+        if batch and (len(batch) == most or size + size_of(each) > most_bytes):
             yield batch
             batch, size = [], 0
         batch.append(each)
-        size += each.definition_size
+        size += size_of(each)
     if batch:
         yield batch
 
@@ -112,10 +120,10 @@ def _add_foreign_keys(
             yield each, f"{when} {private(statement)}", False
         else:
             try:
-                if not _has_key(tables.published.get(each.new_name), key):
+                if not has_key(tables.published.get(each.new_name), key):
                     sql.rows(statement)
             except StatementRejectedError as e:
-                if e.code in _DENIED:
+                if e.code in DENIED:
                     raise
                 when = f"{what} is left out: {e}; when that is fixed, run:"
                 _defer(tables, when, statement)
@@ -126,7 +134,7 @@ def _add_foreign_keys(
                 when = f"{what} is not enforced: {why}:"
                 _defer(tables, when, statement)
                 yield each, f"{when} {private(statement)}", True
-            if not _has_index_for(each.table, key):
+            if not has_index_on(each.table, key.cols):
                 yield each, f"{what} now has an index, which the original table did not have", False
 
 
@@ -136,10 +144,13 @@ def _create_views(sql: SqlClient, tables: NewTables) -> None:
     while waiting:
         failed = []
         for each in waiting:
+            statement = create_statement(each.table, quoted(*each.new_name))
+            if each.new_name in tables.replaced:
+                statement = statement.replace("CREATE", "CREATE OR REPLACE", 1)
             try:
-                sql.rows(create_statement(each.table, quoted(*each.new_name)))
+                sql.rows(statement)
             except StatementRejectedError as e:
-                if e.code in _DENIED and "CREATE VIEW command" in str(e):
+                if e.code in DENIED and "CREATE VIEW command" in str(e):
                     raise
                 failed.append((each, e))
         if len(failed) == len(waiting):
@@ -150,17 +161,18 @@ def _create_views(sql: SqlClient, tables: NewTables) -> None:
         waiting = [each for each, _ in failed]
 
 
-def _has_key(table: Table | None, key: ForeignKey) -> bool:
+def has_key(table: Table | None, key: ForeignKey) -> bool:
+    """Return whether a table exists, and has a foreign key with the name of `key`."""
     return table is not None and any(e.name.folded == key.name.folded for e in table.foreign_keys)
 
 
-def _has_index_for(table: Table, key: ForeignKey) -> bool:
+def has_index_on(table: Table, names: Sequence[Name] | None) -> bool:
     """Return whether an index starts with the complete columns of a foreign key.
 
     If none does, ALTER TABLE adds one with the foreign key. CREATE TABLE does not if the key is not
     enforced, as in TiDB 6.5, or if its column is the clustered integer primary key.
     """
-    wanted, columns = [each.folded for each in key.cols or ()], table.cols or []
+    wanted, columns = [each.folded for each in names or ()], table.cols or []
 
     def covers(index: Index) -> bool:
         parts = index.columns[: len(wanted)]

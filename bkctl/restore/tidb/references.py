@@ -6,7 +6,8 @@
     a copy     live        left out, because it would block the application's deletes or follow them
     live       restored    in place already; orphans are counted, and their IDs are never reused
 
-A copy is a table that is restored under another name.
+A copy is a table that is restored under another name. If it replaces a table, it takes over that
+table's live parents.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import quoted
-from bkctl.tidb.schema.meta_reader import Needed, SchemaReader
+from bkctl.tidb.schema.ingest_record import REPLACED_SUFFIX
+from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo
 from bkctl.tidb.schema.partial_indexes import ignoring, without_partial_indexes
 from bkctl.tidb.schema.repair_statements import orphans_query
 from bkctl.tidb.schema.table_info import Column, ForeignKey, Name, Table, read_foreign_keys
@@ -101,8 +103,20 @@ def plan_own_keys(tables: NewTables, *, will_enforce: bool) -> list[OwnKey]:
         elif will_enforce and not key.is_enforced:
             why = "it was never enforced, and this TiDB would enforce it"
             planned = replace(planned, left_out=why)
+        if own is None and (former := _former_parent(tables, each, key)):
+            planned = OwnKey(each, Reference(each.new_name, key, former))
         found.append(planned)
     return found
+
+
+def _former_parent(tables: NewTables, each: ChosenTable, key: ForeignKey) -> TableName | None:
+    """Return the parent that the same enforced key has in the table which a copy replaces."""
+    old = tables.replaced.get(each.new_name) if each.is_copy else None
+    for own in old.foreign_keys if old else ():
+        is_same = (own.name, own.cols, own.ref_cols) == (key.name, key.cols, key.ref_cols)
+        if is_same and own.is_enforced and not REPLACED_SUFFIX.search(own.table.text):
+            return own.database.text, own.table.text
+    return None
 
 
 def find_live_children(pd: PdClient, restored: Sequence[ChosenTable]) -> list[Reference]:
@@ -111,12 +125,20 @@ def find_live_children(pd: PdClient, restored: Sequence[ChosenTable]) -> list[Re
     schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)
     needed = Needed(table=lambda database, table, stored: b'"ref_table"' in stored)
     return [
-        Reference(child, key, names[parent])
+        replace(each, parent=names[folded(each.parent)])
         for table in schemas.all_tables(needed, keep_unreadable=True)
-        if not table.problem and folded(child := (table.database.name, table.name)) not in names
-        for key in read_foreign_keys(table)
-        if (parent := folded((key.database.text or table.database.name, key.table.text))) in names
+        if not table.problem and folded((table.database.name, table.name)) not in names
+        for each in references_of(table)
+        if folded(each.parent) in names
     ]
+
+
+def references_of(table: TableInfo) -> Iterator[Reference]:
+    """Yield the foreign keys of a table in the cluster."""
+    database = table.database.name
+    for key in read_foreign_keys(table):
+        parent = key.database.text or database, key.table.text
+        yield Reference((database, table.name), key, parent)
 
 
 def above_children(

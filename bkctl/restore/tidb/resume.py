@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.clients.changed_ranges import ChangeFinder
 from bkctl.clients.kv.locks import LockResolver
@@ -142,6 +143,8 @@ def adopt_objects(
 
 def _is_own(each: ChosenTable, record: TableProgress, found: Table) -> bool:
     """Return whether this restore, and not a user, created the table, view or sequence `found`."""
+    if found.id == record.old_id:
+        return False
     if record.id or each.has_rows:
         return found.id == record.id
     if each.table.view is not None:
@@ -216,7 +219,14 @@ class ResumeInspector:
 
     def _is_unchanged(self, each: ChosenTable, record: TableProgress, found: Table) -> bool:
         changing = changing_indexes(each.table, record) if record.stage >= Stage.LOADED else ()
-        return definition_digest(found, self._digest, changing) == record.definition
+        forms = [found]
+        names = {key.name.folded for key in found.foreign_keys}
+        if names and names <= {key.name.folded for key in each.foreign_keys}:
+            # --replace adds foreign keys before the rename, and TiDB may add an index for each.
+            added = [e for e in found.indexes if e.id > record.last_index_id]
+            own = [e for e in found.indexes if not (e in added and e.name.folded in names)]
+            forms.append(replace(found, fk_info=None, index_info=own))
+        return any(definition_digest(e, self._digest, changing) == record.definition for e in forms)
 
     def _loaded_rows(self, each: ChosenTable, record: TableProgress, found: Table) -> KeySet:
         if record.stage >= Stage.LOADED:

@@ -6,7 +6,8 @@
 3. create    create the tables in TiDB under temporary names, and read their new IDs from TiKV
 4. load      rewrite rows and indexes with the new IDs, and ingest or insert them
 5. verify    compare each loaded range with the backup, unless clients may have written to it
-6. finish    have TiDB check the indexes, set the statistics, and rename the tables
+6. finish    have TiDB check the indexes, set the statistics, and rename the tables;
+             --replace swaps them with the existing ones
 
 Indexes that may disagree with the rows of a damaged backup are not loaded; TiDB builds them. It
 also rebuilds a global index whose entries turn out to name the wrong partitions.
@@ -25,7 +26,7 @@ from bkctl.clients.health.blocked_stores import check_stores
 from bkctl.clients.kv.one_phase import write_marker
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import Advice, DamagedBackupError, UsageError
 from bkctl.keys import NO_KEYS
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
@@ -73,7 +74,9 @@ from bkctl.restore.tidb.references import (
     find_live_children,
     references_to_live_parents,
 )
+from bkctl.restore.tidb.replace_tables import Replacer
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
+from bkctl.restore.tidb.run_lease import showing_life
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.restore.tidb.set_statistics import set_statistics
@@ -89,6 +92,7 @@ from bkctl.tidb.schema.restore_marks import LoadedTables
 from bkctl.tidb.schema.table_info import PUBLIC, Table
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.user_data import private, unmarked
+from bkctl.verdict.decision import is_doubt
 from bkctl.verdict.notice import Message, Notify, routine
 
 OPTIONAL_STEP_SECONDS = 60.0
@@ -150,7 +154,7 @@ class _TableRestore:
     ) -> None:
         """Connect to the cluster, and open the checkpoint. `warn` is None for a dry run."""
         into = request.into
-        self._request, self._plan = request, plan
+        self._request, self._plan, self._stack = request, plan, stack
         self._warn: Notify = warn or (lambda message: None)
         self._is_dry_run = warn is None
         self._source = BackedUpTables(into.what, plan, request.renames, request.empty_indexes)
@@ -191,6 +195,7 @@ class _TableRestore:
         self._check_seconds = 0.0
         self._route = ReadPlace()
         self._hosts: HostWork | None = None
+        self._replacer: Replacer | None = None
 
     def _new_progress(self) -> Progress:
         records = [TableProgress() for _ in self._source.chosen]
@@ -252,14 +257,42 @@ class _TableRestore:
             self._take_over(is_preview=is_preview)
         elif into.resume:
             raise self._checkpoint.missing_error()
-        self._tables.check_absent()
+        if self._request.replaces:
+            self._plan_replacement()
+        else:
+            self._tables.check_absent()
         require_checks(self._sql, self._tables, into.what.verdict, self._caution)
+
+    def _plan_replacement(self) -> None:
+        tables, progress = self._tables, self._progress
+        source = self._source.reader.newest[1].cluster_id or self._plan.chain[-1].facts.cluster_id
+        self._replacer = Replacer(self._request, self._pd, self._sql, tables, progress, source)
+        self._keep_old_if_in_doubt(self._replacer)
+        self._replacer.check()
+        check_grants(self._sql, tables, lambda message: None, self._replacer.live_children())
+
+    def _keep_old_if_in_doubt(self, replacer: Replacer) -> None:
+        source, notices = self._source, self._request.into.what.verdict.notices
+        if (
+            source.problems
+            or source.plan_with_own_gaps().is_inexact
+            or any(map(is_doubt, notices))
+            or not all(map(source.is_whole, self._tables.remaining))
+        ):
+            replacer.keep_because("the restored data may be incomplete")
+        if any(each.findings or not each.is_exact for each in self._records.values()):
+            replacer.keep_because("not all checks of the restored tables have passed")
 
     def check(self) -> None:
         """Raise UsageError unless the selected tables can be restored into the cluster."""
         into = self._request.into
         self.check_definitions()
         self._find_subscribers()
+        if self._replacer is not None:
+            self._replacer.check_feeds(self._methods.subscribers.feeds)
+        if self._replacer is not None and not self._is_dry_run:
+            self._replacer.check_alone(self._warn)
+            self._stack.enter_context(showing_life(self._pd, self._progress.stamp))
         self._methods.choose(
             self._source, into.what.verdict, self._caution, is_dry_run=self._is_dry_run
         )
@@ -310,7 +343,13 @@ class _TableRestore:
         if not resumes and (
             tables.published or any(tables.has(e) and not e.has_rows for e in tables.remaining)
         ):
-            raise UsageError(f"an earlier run of this restore did not finish; {self._advice()}")
+            if not self._request.replaces:
+                raise UsageError(f"an earlier run of this restore did not finish; {self._advice()}")
+            self._use(self._new_progress())  # What it has finished is replaced again.
+            return
+        if not self._request.replaces and any(self._records[e].old_id for e in tables.published):
+            refusal = UsageError("cannot resume: the earlier run has begun to replace tables")
+            raise refusal.advising(Advice("To finish that", {"replace": True}))
         if is_preview:
             return
         if resumes:
@@ -487,6 +526,8 @@ class _TableRestore:
         self._checkpoint.begin(self._progress)
         for each in self._stale:
             self._tables.discard(each)
+        if self._replacer is not None:
+            self._replacer.clean_up(self._warn)
 
     def _create(self) -> dict[TableName, Table]:
         """Create the missing tables, and return the definitions of all unfinished ones.
@@ -576,14 +617,15 @@ class _TableRestore:
                 problem = completer.complete(each, self._records[name], created[name], doubted, own)
             if problem:
                 self._problems[name] = problem
-            elif name in completer.counters:
+            elif name in completer.counters and name not in self._tables.replaced:
                 self._note_next_id(each, completer.counters[name])
         completed = self._read_created()
         for name, found in completed.items():
             if physical_ids(found) != physical_ids(created[name]):
                 self._problems[name] = "another client has truncated or replaced the table"
         self._set_statistics(completed)
-        self._count_orphans([*children, *references_to_live_parents(self._tables)])
+        if self._replacer is None:
+            self._count_orphans(children)
         self._check_seconds = completer.check_seconds
         self._changed += completer.changed
         for name, found in completed.items():
@@ -615,9 +657,9 @@ class _TableRestore:
         tso, seconds = self._pd.tso, OPTIONAL_STEP_SECONDS
         set_statistics(self._sql, self._source, self._tables, finished, tso, seconds)
 
-    def _count_orphans(self, references: list[Reference]) -> None:
+    def _count_orphans(self, children: list[Reference]) -> None:
         deadline = time.monotonic() + OPTIONAL_STEP_SECONDS
-        for each in references:
+        for each in (*children, *references_to_live_parents(self._tables)):
             if self._problems.keys().isdisjoint((each.child, each.parent)):
                 with sql_phase(f"TiDB is counting the orphan rows of {shown_name(each.child)}"):
                     self._orphans.append(count_orphans(self._sql, each, self._tables, deadline))
@@ -629,6 +671,10 @@ class _TableRestore:
             if feed := self._methods.obstacle_to_rename(each):
                 problem = f"{feed} is new or has changed, and would not follow a RENAME TABLE"
                 self._problems.setdefault(each.new_name, problem)
+        if self._replacer is not None:
+            for each, why in self._replacer.feed_obstacles(self._methods.subscribers.feeds):
+                self._problems.setdefault(each.new_name, why)
+            self._problems |= dict(self._replacer.held_back(self._problems))
 
     def _record_logged(self, created: dict[TableName, Table]) -> None:
         """Write a marker that tells log backup readers which tables were loaded in transactions."""
@@ -673,12 +719,22 @@ class _TableRestore:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
         for each in finished:
             self._records[each.new_name].stage = Stage.PUBLISHED
+        if replacer := self._replacer:
+            self._keep_old_if_in_doubt(replacer)
+            replacer.prepare(finished)
         self._checkpoint.save()
         # Even a RENAME that fails may have taken effect.
         self._tables.keep(each.new_name for each in finished)
         checked = [each for each in finished if each.has_rows]
         is_replicated = any(map(self._methods.is_replicated, checked))
+        if replacer:
+            replacer.swap(checked, is_replicated=is_replicated)
         self._changed += publish(self._sql, self._tables, checked, is_replicated=is_replicated)
+        if replacer:
+            replacer.finish()
+            self._changed += replacer.problems
+            # Until now, the application could write without the keys to and from live tables.
+            self._count_orphans(find_live_children(self._pd, self._tables.remaining))
         found = self._tables.published | created
         for each in self._tables.remaining:
             if each.new_name in found and each.new_name not in self._problems:
@@ -699,7 +755,6 @@ class _TableRestore:
         for each in self._source.chosen:
             name = each.new_name
             problem, left_out = self._problems.get(name, ""), self._tables.left_out.get(name, "")
-            kind = "view" if each.table.view else "sequence" if each.table.sequence else "table"
             size = self._sizes.get(name)
             is_off = self._request.into.disable_ttl or name in self._ttl_errors
             needs_ttl = each.had_ttl and is_off and not (problem or left_out)
@@ -712,7 +767,7 @@ class _TableRestore:
                 RestoredTable(
                     shown_name(each.old_name),
                     each.display_name,
-                    kind,
+                    each.table.kind,
                     size.rows if size else None,
                     size.size if size else None,
                     () if left_out else tuple(notes.values()),
@@ -744,6 +799,8 @@ class _TableRestore:
             run_id=self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),
             left_sql=() if self._is_dry_run else self._left_sql(tables),
+            replacement=self._replacer
+            and self._replacer.result(self._problems, is_dry_run=self._is_dry_run),
         )
 
     def _left_sql(self, results: list[RestoredTable]) -> tuple[LeftSql, ...]:

@@ -53,6 +53,7 @@ class ChosenTable(Struct, frozen=True):
       blocks, so the source may still have had free ones. The value is 1 in `table`.
     - `original`: the definition with the policies and columnar indexes that `table` lacks.
     - `affinity`: the level of its AFFINITY option, if it had one.
+    - `version`: its ID, and the timestamp of its definition's last change.
     """
 
     old_name: TableName
@@ -70,6 +71,7 @@ class ChosenTable(Struct, frozen=True):
     had_full_counter: bool = False
     original: Table | None = None
     affinity: str = ""
+    version: tuple[int, object] | None = None
 
     @property
     def source_ids(self) -> tuple[int, ...]:
@@ -158,6 +160,7 @@ def choose_tables(
             had_ttl=model.ttl is not None and model.ttl.enable,
             had_full_counter=is_full,
             original=model,
+            version=(table.id, table.document.get("update_timestamp")),
             affinity=str(affinity.get("level", "")) if isinstance(affinity, dict) else "",
         )
         chosen.append(_with_only_partitions(own, table, wanted) if wanted.partitions else own)

@@ -19,6 +19,8 @@ _HASH = b"bkctl:Ingested"
 INGEST_RECORDS = hash_range(_HASH)
 TEMPORARY_SUFFIX = re.compile(r"_restoring_[0-9a-f]{6,}_\d+(`|\Z)")
 """The end of the plain or quoted name under which `restore --tidb` loads a table."""
+REPLACED_SUFFIX = re.compile(r"_(replaced|dropping)_([0-9]+)\Z")
+"""The end of the name that `restore --tidb --replace` gives an old table, with that table's ID."""
 
 
 class IngestRecord(Struct, frozen=True, omit_defaults=True):

@@ -294,6 +294,11 @@ class Table(Struct, frozen=True):
         return replace(self, index_info=kept)
 
     @property
+    def kind(self) -> str:
+        """What this is: "table", "view" or "sequence"."""
+        return "view" if self.view else "sequence" if self.sequence else "table"
+
+    @property
     def is_clustered(self) -> bool:
         """Whether rows are keyed by their primary key instead of a hidden row ID."""
         return self.pk_is_handle or self.is_common_handle

@@ -20,7 +20,7 @@ from bkctl.storage.url import StorageSpec
 from bkctl.tidb.schema.ingest_record import IngestRecord
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, TablePart
 from tests.support.br.archives import schema
-from tests.support.br.table_backups import row_key
+from tests.support.br.table_backups import ddl_job, row_key
 from tests.support.pitr.scenes import (
     BARE,
     EMPTY,
@@ -98,6 +98,16 @@ def test_a_table_that_bkctl_restored(scene):
     scene.write(NEW, 1, 20)
     assert "bkctl restore --tidb loaded table `shop`.`new`" in scene.gaps()
     assert scene.doubted(NEW) == [1]
+
+
+def test_the_table_that_a_restored_one_replaces_is_complete(scene):
+    old = definition(PLAIN) | {"name": {"O": "plain_replaced_7", "L": "plain_replaced_7"}}
+    query = "RENAME TABLE `plain` TO `plain_replaced_7`, `new_restoring_1a2b3c_0` TO `new`"
+    scene.create()
+    renamed = {"MultipleTableInfos": [old, definition(NEW)]}
+    scene.log.job(2, ddl_job(47, NEW, NEW, 16) | {"query": query, "binlog": renamed}, 17)
+    assert "bkctl restore --tidb loaded table `shop`.`new`" in scene.gaps()
+    assert "plain" not in scene.gaps()
 
 
 def test_a_table_that_bkctl_restored_in_transactions_is_complete(scene):

@@ -30,7 +30,7 @@ class LeaseService(LeaseServicer):
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._granted: list[int] = []
+        self._granted: dict[int, int] = {}
         self._ends: dict[int, float] = {}
 
     def _now(self) -> float:
@@ -40,13 +40,16 @@ class LeaseService(LeaseServicer):
         return self._ends.get(lease, 0) > self._now()
 
     def _extend(self, lease: int) -> LeaseResponse:
-        seconds = self._granted[lease - 1]
+        seconds = self._granted[lease]
         self._ends[lease] = self._now() + seconds
         return LeaseResponse(ID=lease, TTL=seconds)
 
     def LeaseGrant(self, request, context):
-        self._granted.append(request.TTL)
-        return self._extend(len(self._granted))
+        lease = request.ID or len(self._granted) + 1
+        if self._is_live(lease):
+            context.abort(grpc.StatusCode.FAILED_PRECONDITION, "etcdserver: lease already exists")
+        self._granted[lease] = request.TTL
+        return self._extend(lease)
 
     def LeaseKeepAlive(self, request_iterator, context):
         for each in request_iterator:

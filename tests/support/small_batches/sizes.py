@@ -183,6 +183,7 @@ restore.into_log.task_storage _MOST_META_BYTES
 restore.tidb.complete_tables MOST_ANALYZED_BYTES
 restore.tidb.put_back _BATCH_ROWS
 restore.tidb.load_methods MOST_BYTES
+restore.tidb.replace_tables _MOST_CONNECTED_BYTES
 restore.tidb.set_statistics LARGE_BYTES
 source.dispatch.coalesce_ranges _PIECES_PER_JOB
 source.dispatch.split_ranges _PIECES_PER_JOB _LAST_PIECES_PER_JOB _SECTIONS_PER_PIECE

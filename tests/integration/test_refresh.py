@@ -1,0 +1,183 @@
+"""One cron line refreshes a staging cluster while an application reads from it."""
+
+import json
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from threading import Event
+
+import pytest
+
+from bkctl.clients.sql import SqlClient, SqlServer, StatementRejectedError
+from tests.integration.cluster import Cluster, Settings
+from tests.integration.tools import bkctl, run_bkctl
+
+pytestmark = pytest.mark.cluster
+
+PASSWORD = "night after night"
+SCHEMA = (
+    "CREATE DATABASE shop",
+    "USE shop",
+    "CREATE TABLE customers (id INT PRIMARY KEY AUTO_INCREMENT, name VARCHAR(20))",
+    """CREATE TABLE orders (id INT PRIMARY KEY AUTO_INCREMENT, customer INT, KEY (customer),
+       CONSTRAINT buyer FOREIGN KEY (customer) REFERENCES customers (id) ON DELETE CASCADE)""",
+    "CREATE VIEW sales AS SELECT name FROM customers c JOIN orders o ON o.customer = c.id",
+    f"CREATE USER app IDENTIFIED BY '{PASSWORD}'",
+    "GRANT SELECT ON shop.* TO app",
+)
+NOTES = """CREATE TABLE shop.notes (id INT PRIMARY KEY, customer INT, KEY (customer),
+    CONSTRAINT about FOREIGN KEY (customer) REFERENCES shop.customers (id) ON DELETE CASCADE)"""
+# Each customer has one order, so the counts differ if only one of the tables is new.
+READ = """SELECT (SELECT COUNT(*) FROM shop.customers), (SELECT COUNT(*) FROM shop.orders),
+    (SELECT COUNT(*) FROM shop.sales)"""
+KILL_AFTER_SWAP = """
+import os, signal
+from bkctl.restore.tidb.session import RestoreSession
+rows = RestoreSession.rows
+def rows_and_die(session, statement, *values):
+    found = rows(session, statement, *values)
+    if statement.startswith("RENAME TABLE"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    return found
+RestoreSession.rows = rows_and_die
+"""
+
+
+@pytest.fixture(scope="module")
+def production(release, tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("production"), release, Settings()) as cluster:
+        cluster.start()
+        with cluster.sql() as sql:
+            for statement in SCHEMA:
+                sql.run(statement)
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def staging(release, tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("staging"), release, Settings()) as cluster:
+        cluster.start()
+        yield cluster
+
+
+def sell(cluster):
+    """Add a customer with an order, and return the customer's ID."""
+    with cluster.sql() as sql:
+        sql.run("INSERT INTO shop.customers (name) VALUES ('someone')")
+        customer = sql.number("SELECT LAST_INSERT_ID()")
+        sql.run("INSERT INTO shop.orders (customer) VALUES (%s)", customer)
+    return customer
+
+
+def contents(cluster):
+    with cluster.sql() as sql:
+        return [sql.run(f"SELECT * FROM shop.{e} ORDER BY id") for e in ("customers", "orders")]
+
+
+def names(cluster):
+    with cluster.sql() as sql:
+        return sql.number(
+            "SELECT COUNT(*) FROM information_schema.tables WHERE table_schema = 'shop'"
+        )
+
+
+def back_up(production):
+    storage = production.home / "backups"
+    bkctl("backup", *production.db_options, "--pd", production.pd, "--storage", storage)
+
+
+def cron_line(production, target):
+    own = "--pd", target.pd, "--tidb", target.tidb, "--filter", "shop.*", "--replace"
+    return "restore", "latest", "--storage", production.home / "backups", *own
+
+
+def refresh(production, target, *options):
+    done = run_bkctl(*cron_line(production, target), *options, "--json")
+    assert "warning" not in done.stderr
+    return json.loads(done.stdout)["replace"]
+
+
+@contextmanager
+def reading(cluster):
+    """Log in as the application, and collect the counts that it sees during the block."""
+    seen, ended = set(), Event()
+
+    def read(sql):
+        while True:
+            is_last = ended.wait(0.02)
+            (counts,) = sql.rows(READ)
+            assert len(set(counts)) == 1
+            seen.add(counts[0])
+            if is_last:
+                return
+
+    with (
+        SqlClient(SqlServer.at(cluster.tidb, "app", PASSWORD)) as sql,
+        ThreadPoolExecutor() as pool,
+    ):
+        reader = pool.submit(read, sql)
+        try:
+            yield seen
+        finally:
+            ended.set()
+        reader.result()
+
+
+def assert_notes_follow(cluster, customer):
+    """Check that the live child's foreign key refers to the new parent, and cascades."""
+    with SqlClient(SqlServer.at(cluster.tidb)) as sql:
+        shown = sql.rows("SHOW CREATE TABLE shop.notes")[0][1]
+        assert (shown.count("FOREIGN KEY"), "`customers` (`id`)" in shown) == (1, True), shown
+        if cluster.release.version >= (6, 6, 0):
+            sql.rows("SET foreign_key_checks = 1")
+            sql.rows("REPLACE INTO shop.notes VALUES (2, %s)", customer)
+            with pytest.raises(StatementRejectedError, match="foreign key constraint fails"):
+                sql.rows("INSERT INTO shop.notes VALUES (3, -1)")
+            sql.rows("DELETE FROM shop.customers WHERE id = %s", customer)
+            for child in ("notes", "orders"):
+                assert not sql.rows(f"SELECT 1 FROM shop.{child} WHERE customer = %s", customer)
+
+
+def test_staging_is_refreshed_night_after_night(production, staging):
+    accounts = "--accounts", "app@%"
+    first = sell(production)
+    back_up(production)
+    refresh(production, staging, *accounts)
+    with staging.sql() as sql:
+        sql.run(NOTES)
+        sql.run("INSERT INTO shop.notes VALUES (1, %s)", first)
+    with reading(staging) as seen:
+        for _ in range(3):
+            sell(production)
+            back_up(production)
+            done = refresh(production, staging, *accounts)
+            assert (done["not_in_backup"], done["drop"]) == (["shop.notes"], "")
+            assert (contents(staging), names(staging)) == (contents(production), 4)
+        last = sell(production)
+        back_up(production)
+        line = *cron_line(production, staging), *accounts
+        run_bkctl(*line, patch=KILL_AFTER_SWAP, exit_code=-signal.SIGKILL)
+        assert (contents(staging), names(staging)) == (contents(production), 6)
+        refresh(production, staging, *accounts, "--resume")
+        assert (contents(staging), names(staging)) == (contents(production), 4)
+    assert seen == {1, 2, 3, 4, 5}
+    assert_notes_follow(staging, last)
+
+
+def test_the_backup_s_own_cluster_keeps_its_later_writes(production):
+    saved = sell(production)
+    back_up(production)
+    expected, later = contents(production), sell(production)
+    with production.sql() as sql:
+        sql.run(NOTES)
+    with reading(production):
+        done = refresh(production, production)
+    assert contents(production) == expected
+    assert sell(production) > later
+    assert_notes_follow(production, saved)
+    kept = {each["name"]: each["kept_as"] for each in done["tables"]}
+    with production.sql() as sql:
+        query = f"SELECT COUNT(*) FROM {kept['shop.orders']} WHERE customer IN (%s, %s)"
+        assert sql.number(query, saved, later) == 2
+        sql.run(done["drop"])
+    assert names(production) == 4
