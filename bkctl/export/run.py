@@ -151,6 +151,22 @@ def export(
     return replace(report, seconds=round(time.time() - started_at, 3))
 
 
+def write_texts(
+    request: ExportRequest,
+    contents: Contents,
+    destination: Destination,
+    texts: Mapping[str, str],
+    started_at: float,
+    notify: Notify,
+) -> None:
+    """Write a complete export that consists only of `texts`, by their files' names."""
+    settings = {**request.settings(), **contents.settings}
+    with destination.taken(settings, notify, resumes=request.resume):
+        for name, text in texts.items():
+            destination.write(name, text)
+        destination.finish(_metadata(contents.source.scope.end_ts, started_at), texts)
+
+
 def _move_to_hosts(
     request: ExportRequest, contents: Contents, hosts: BackupHosts
 ) -> Workers | None:
@@ -419,7 +435,7 @@ def _finish(
         named.append(_LEFT_OUT_FILE)
     map_concurrently(lambda each: destination.write(*each), texts.items())
     named += texts
-    destination.finish(_metadata(report, started_at), named)
+    destination.finish(_metadata(report.end_ts, started_at), named)
     return replace(report, damaged=damaged, doubted=frozenset(contents.doubted))
 
 
@@ -434,7 +450,7 @@ def _row_lines(report: ExportReport) -> Iterator[str]:
             yield from (f"{kind}: {rows}" for rows in report.known_tables.rows(keys))
 
 
-def _metadata(report: ExportReport, started_at: float) -> str:
+def _metadata(end_ts: int, started_at: float) -> str:
     """Return the text of the export's `metadata` file, in Dumpling's format.
 
     The export timestamp takes the place of the binlog position.
@@ -444,6 +460,6 @@ def _metadata(report: ExportReport, started_at: float) -> str:
     )
     return (
         f"Started dump at: {started}\n"
-        f"SHOW MASTER STATUS:\n\tLog: tidb-binlog\n\tPos: {report.end_ts}\n\tGTID:\n\n"
+        f"SHOW MASTER STATUS:\n\tLog: tidb-binlog\n\tPos: {end_ts}\n\tGTID:\n\n"
         f"Finished dump at: {finished}\n"
     )

@@ -256,5 +256,8 @@ class Kind(Enum):
         RangesFailedError,
     )
 
+    # Accounts.
+    ACCOUNT_INEXACT = Rule(Level.LEFT_OUT, "account", "{what}: {problem}")
+
     def __reduce_ex__(self, protocol: object) -> tuple[object, ...]:
         return getattr, (Kind, self.name)

@@ -178,7 +178,9 @@ def test_tables_and_accounts_come_back_beside_a_running_tidb(backups, release, t
         cluster.start()
         [words] = recipe("restore.md", "2379 --tidb")
         done = follow([words], cluster, backups / "manual")
-        note = re.search(r"To read them, restore (.*?);", done.stdout + done.stderr)
+        note = re.search(
+            r"only with --accounts, such as (--accounts \S+)", done.stdout + done.stderr
+        )
         follow([[*words, *shlex.split(note[1])]], cluster, backups / "manual")
         words = recipe("point-in-time.md", "orders_old")[-1]
         at = str(log_checkpoint(backups / "log") - 1)
@@ -187,7 +189,7 @@ def test_tables_and_accounts_come_back_beside_a_running_tidb(backups, release, t
         follow([words], cluster, backups)
         assert_usable(cluster, [*SHOP, "shop.orders_old"], has_users=False)
         with cluster.sql() as sql:
-            assert sql.number("SELECT COUNT(*) FROM mysql_old.user WHERE user = 'app'") == 1
+            assert sql.number("SELECT COUNT(*) FROM mysql.user WHERE user = 'app'") == 1
 
 
 def test_the_rescue(backups, release, tmp_path):

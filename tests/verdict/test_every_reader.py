@@ -144,6 +144,10 @@ ROWS = (
 # The kinds that need another scene or command, and the tests that have it.
 ELSEWHERE = {
     Kind.ROUTINE: ("verdict.test_decision", "test_a_routine_message_changes_nothing"),
+    Kind.ACCOUNT_INEXACT: (
+        "export.test_accounts",
+        "test_a_lost_require_locks_the_account",
+    ),
     Kind.COPY_LACKS_FINDINGS: ("verdict.test_every_reader", "test_a_copy_that_lacks_findings"),
     Kind.UNKNOWN_DDL: ("verdict.test_every_reader", "test_undo_suspects_unreadable_schemas"),
     Kind.UNKNOWN_IMPORTS: ("tidb.values.test_import_jobs", "test_corrupt_jobs_withhold_no_table"),

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import typer
 from msgspec.structs import replace
 
+from bkctl.commands.export.accounts import export_accounts, only_accounts
 from bkctl.commands.export.options import ExportOptions, check_source_options, reads_stores
 from bkctl.commands.export.schemas import read_schemas
 from bkctl.commands.export.sources import (
@@ -75,6 +76,9 @@ With --log, a br log backup is applied to the backup chain, up to exactly --at T
 the log's checkpoint (docs/point-in-time.md). --before-drop selects the last moment before the
 newest DROP or TRUNCATE of the tables in --filter.
 
+With --accounts, users and roles are exported instead of tables, as CREATE USER and GRANT statements
+in accounts.sql. That file has password hashes. load.sh loads it into any supported TiDB.
+
 Keys that belong to no table (TiKV without TiDB, or RawKV data) are exported as the table tikv.pairs
 with the key, value, commit time and expiry time. --to must be empty; the export is complete once it
 contains a file named metadata. If a Parquet type cannot represent a value (0000-00-00), that column
@@ -93,7 +97,7 @@ are kept for --resume; 4 like 3, but all ranges failed because of transaction
 locks; 5 the backup is corrupt or known to be wrong; 6 another run is writing to
 --to; 7 some Regions had no Raft quorum (--allow-minority); 8 rows are missing
 (--allow-gaps, --skip-damaged) or may be wrong, or some tables have no schema or
-cannot be exported; 129/130/143 interrupted.
+cannot be exported, or an account is incomplete; 129/130/143 interrupted.
 """
 
 _MAX_SHOWN = 50
@@ -104,10 +108,13 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
     """Run `bkctl export`: write tables from a backup or from TiKV stores to Parquet, CSV or SQL
     files, and print a summary.
     """
+    if options.accounts:
+        options = only_accounts(ctx, options)
     request = options.request()
     from bkctl.export.output.check_destination import split_destination
     from bkctl.export.output.destination import Destination
     from bkctl.export.run import export_workers
+    from bkctl.export.sources.account_rows import needing_accounts
     from bkctl.storage.url import load_backend, open_storage
 
     is_from_stores = reads_stores(ctx)
@@ -130,6 +137,7 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
         stop_on_signal() as stop,
         open_storage(folder) as storage,
         nullcontext() if is_from_stores else naming_other_backup(ctx, options),
+        needing_accounts() if options.accounts else nullcontext(),
     ):
         destination = Destination(storage, name)
         borrowed = read_schemas(
@@ -142,6 +150,9 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
             if is_from_stores
             else open_chain_contents(options, request, destination, stop)
         ) as contents:
+            if options.accounts:
+                export_accounts(options, request, contents, destination, executor, stop)
+                return
             current_verdict().admit([*contents.gaps, *contents.loads])
             replay_seconds = time.monotonic() - opened_at if options.log_backup.log_url else 0.0
             report = _write(options, request, contents, destination, executor, hosts, stop)
@@ -176,10 +187,10 @@ def _reading_hosts(
 ) -> contextlib.AbstractContextManager[BackupHosts | None]:
     """Return a context manager for the cluster's hosts, which export a backup to `folder`.
 
-    It yields None without a cluster, and in a dry run.
+    It yields None without a cluster, in a dry run, and for the few rows of accounts.
     """
 
-    if cluster is None or options.dry_run:
+    if cluster is None or options.dry_run or options.accounts:
         return contextlib.nullcontext()
     source = parse_storage_option(required("--storage", options.backups.storage))
     return reading_hosts(cluster, source, folder, ["pyarrow"], options.access.priority)

@@ -22,6 +22,7 @@ from bkctl.commands.framework.declare import (
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
+from bkctl.commands.options.accounts import Accounts
 from bkctl.commands.options.before_drop import BeforeDrop
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.fill import FillFrom
@@ -246,6 +247,7 @@ class ExportOptions(OptionGroup, frozen=True):
     files: Files = Files()
     tables: Filter = None
     partition: Partition = None
+    accounts: Accounts = None
     schemas: SchemaSource = SchemaSource()
     resume: Resume = False
     dry_run: DryRun = False
@@ -284,7 +286,7 @@ class ExportOptions(OptionGroup, frozen=True):
             raise UsageError(
                 "--time-zone requires --format csv; other formats write TIMESTAMP values in UTC"
             )
-        return ExportRequest(
+        request = ExportRequest(
             to=parse_storage_option(to),
             files=RowFormat(
                 file_format=files.format.value,
@@ -302,6 +304,12 @@ class ExportOptions(OptionGroup, frozen=True):
             skips_damaged=self.skip_damaged,
             keeps_ttl=files.keep_ttl,
         )
+        if not self.accounts:
+            return request
+        from bkctl.export.sources.account_rows import for_accounts
+        from bkctl.tidb.accounts.patterns import AccountPatterns
+
+        return for_accounts(request, AccountPatterns.parse(self.accounts))
 
 
 def reads_stores(ctx: typer.Context) -> bool:

@@ -26,13 +26,13 @@ _EVERYDAY = {
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
     "export": "--storage --db --topology --to --format --filter --at --file-size --compression "
-    "--log --before-drop --resume --dry-run --jobs",
+    "--accounts --log --before-drop --resume --dry-run --jobs",
     "merge": "--storage --name --resume --dry-run --jobs",
     "ranges": "--topology --db --region-map --start-ts --end-ts --filter --start-key "
     "--end-key --csv",
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --log --to --update --pd --as-new --tidb --rename --filter "
-    "--before-drop --topology --verify --resume --dry-run",
+    "--accounts --before-drop --topology --verify --resume --dry-run",
     "status": "--storage --log --max-age --store-id --metrics-file --json",
     "undo": "--txn --start-ts --end-ts --filter --tidb --apply --overwrite --pd --storage --log",
     "verify": "--storage --log --all --level --subset --against --topology --region-map --jobs",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -14,6 +14,12 @@ from msgspec.structs import replace
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
+from bkctl.commands.restore.accounts import (
+    BackedUpAccounts,
+    check_account_options,
+    with_account_keys,
+    without_system_tables,
+)
 from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
@@ -28,15 +34,18 @@ from bkctl.process.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.shell import shell_command
+from bkctl.verdict.decision import is_finished
 
 if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
     from bkctl.commands.options.key_range import KeysOfKeyspace
+    from bkctl.keys import KeySet
     from bkctl.pitr.replay.backup import ReplayedBackup
     from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.plan import RestoreRequest
     from bkctl.security import Tls
+    from bkctl.tidb.schema.meta_reader import TableInfo
 
 _OF_ONE_STEP = (
     *("name", "at", "tables", "start_key", "end_key", "key_format", "keyspace"),
@@ -72,6 +81,12 @@ where that is possible. Otherwise, and for a changefeed, the tables are written 
 --partition restores single partitions into a copy, and prints the statements that put their rows
 back.
 
+With --tidb, --accounts restores users with their privileges and roles. It restores tables only with
+--filter, where '*.*' then selects all but the system tables. --rename also applies to the grants.
+Existing accounts stay as they are. --replace resets the selected ones, except the one that is
+logged in, and root unless it is named. To finish interrupted accounts, repeat the command without
+--filter.
+
 With --to, bkctl creates a RocksDB directory that you can read with bkctl verify --against DIR, ldb
 or any other RocksDB tool. TiKV cannot start on it. --to must not exist or must be empty. The
 directory appears atomically when the restore is complete, and not at all if the backup is corrupt.
@@ -105,7 +120,8 @@ or known to be wrong, or the restored data differs from it; 7 the backup was
 taken without a Raft quorum; 8 the backup may be wrong or not the newest,
 --tidb skipped tables that it cannot
 restore, keys are missing, uncertain or older (--fill-from), damaged
-tables need repair, the backup lacks TiDB's accounts, or a refusal was
+tables need repair, the backup lacks TiDB's accounts, an account differs
+from the backup, or a refusal was
 overruled; 129/130/143 interrupted.
 """
 
@@ -122,6 +138,12 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
     from bkctl.keys import KeyRange
 
     options.check()
+    if options.accounts:
+        check_account_options(ctx, options)
+        if not options.tables:
+            _restore_only_accounts(ctx, options)
+            return
+        options = replace(options, tables=without_system_tables(options.tables))
     options, remote = with_target_hosts(ctx, options)
     pd = options.cluster.pd
     if remote is None:
@@ -147,17 +169,44 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
             check = partial(_check_cluster, options, into, server)
         request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
     if (fill_from := options.damage.fill_from) is not None:
-        request = ctx.with_resource(with_older_keys(request, fill_from, options.keys))
+        request = ctx.with_resource(with_older_keys(request, fill_from, options))
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
+    then = None
+    if options.accounts and server is not None:
+        accounts = BackedUpAccounts.read(options, request, server)
+        # A backup that is published meanwhile must not supply the tables.
+        backup = replace(request.backup, name=accounts.backups[-1], at=None)
+        request, then = replace(request, backup=backup), partial(accounts.restore_after_tables, ctx)
     if pd is not None:
         into, storage = into_pd(pd, request), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
-            code = _into_running_cluster(options, replace(into, hosts=pool), server, empty_indexes)
+            into = replace(into, hosts=pool)
+            code = _into_running_cluster(options, into, server, empty_indexes)
+        if then is not None and is_finished(code):
+            then()
     else:
         as_json = options.output.json
         code = into_directory(request, options.progress, as_json, dry_run=options.dry_run)
     if code:
         raise typer.Exit(code)
+
+
+def _restore_only_accounts(ctx: typer.Context, options: RestoreOptions) -> None:
+    """Restore accounts, which needs no PD. One on the command line only helps to check a log."""
+    from bkctl.clients.sql import SqlClient
+
+    assert options.tidb.tidb is not None
+    pd = None if value_origin(ctx, "pd") else options.cluster.pd
+    options, tls = replace(options, cluster=replace(options.cluster, pd=pd)), options.tls.make()
+    WATCHDOG.limits_stalls = False
+    request = options.request(ctx, pd or "")
+    server = options.tidb.server(options.tidb.tidb, cluster_has_tls=tls is not None)
+    SqlClient(server).close()  # It logs in.
+    if options.log_backup.log_url is not None:
+        request, _ = ctx.with_resource(with_log(request, options, tls, None, has_tables=False))
+    if (fill_from := options.damage.fill_from) is not None:
+        request = ctx.with_resource(with_older_keys(request, fill_from, options, has_tables=False))
+    BackedUpAccounts.read(options, request, server).restore_alone()
 
 
 def _check_destination(
@@ -326,18 +375,27 @@ def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes
             return keys.resolve_named_range(reader.named_keys(*keys.named))
 
 
+def _selector(
+    request: RestoreRequest, options: RestoreOptions, *, has_tables: bool
+) -> Callable[[Sequence[TableInfo]], KeySet]:
+    """Return a function that finds the keys that the restore reads among a backup's tables."""
+    from bkctl.pitr.replay.backup import select_keys
+
+    select = select_keys(request.tables, options.keys.window_among)
+    return with_account_keys(select if has_tables else None) if options.accounts else select
+
+
 @contextmanager
 def with_older_keys(
-    request: RestoreRequest, fill_from: str, keys: KeysOfKeyspace
+    request: RestoreRequest, fill_from: str, options: RestoreOptions, *, has_tables: bool = True
 ) -> Iterator[RestoreRequest]:
     """Fill the lost keys from an older backup, and yield the request that restores the result."""
-    from bkctl.pitr.replay.backup import select_keys
     from bkctl.pitr.replay.fill import FillRequest
 
     wanted = FillRequest(
         request.backup,
         *locate_older(fill_from, request.backup.storage),
-        select_keys(request.tables, keys.window_among),
+        _selector(request, options, has_tables=has_tables),
         request.skips_damaged,
         request.fetching.work_dir,
     )
@@ -352,14 +410,16 @@ def with_log(
     options: RestoreOptions,
     tls: Tls | None,
     preview: Callable[[ReplayedBackup], None] | None,
+    *,
+    has_tables: bool = True,
 ) -> Iterator[tuple[RestoreRequest, frozenset[tuple[int, int]]]]:
     """Apply the log backup (--log) to its base backup, producing a temporary backup.
 
     Yield (the request that restores the temporary backup, the indexes that TiDB must rebuild).
     """
-    from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
+    from bkctl.pitr.replay.backup import Indexes, ReplayRequest
 
-    cluster, keys, has_tidb = options.cluster, options.keys, options.tidb.tidb is not None
+    cluster, has_tidb = options.cluster, options.tidb.tidb is not None
     if cluster.resume and request.backup.at is None:
         raise UsageError(
             "--resume with --log requires --at, because the log's checkpoint may have advanced; "
@@ -367,7 +427,7 @@ def with_log(
         )
     wanted = ReplayRequest(
         request.backup,
-        select_keys(request.tables, keys.window_among),
+        _selector(request, options, has_tables=has_tables),
         Indexes.REBUILD if has_tidb else Indexes.READ,
         request.fetching.work_dir,
         jobs=min(request.fetching.jobs, cores()),

@@ -21,6 +21,7 @@ from bkctl.commands.framework.declare import (
 )
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.framework.unused_options import warn_of_unused
+from bkctl.commands.options.accounts import Accounts
 from bkctl.commands.options.before_drop import BeforeDrop
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.fill import FillFrom, check_without_log
@@ -148,6 +149,7 @@ class RestoreOptions(OptionGroup, frozen=True):
     tls: TlsOptions = TlsOptions()
     tables: Filter = None
     partition: Partition = None
+    accounts: Accounts = None
     keys: KeysOfKeyspace = KeysOfKeyspace()
     allow_gaps: AllowGaps = False
     damage: DamageOptions = DamageOptions()
@@ -184,6 +186,8 @@ class RestoreOptions(OptionGroup, frozen=True):
 
     def request(self, ctx: typer.Context, pd: str | None) -> RestoreRequest:
         """Return the request to restore into the cluster of `pd`, or without it into --to.
+
+        An empty `pd` stands for a cluster of which only TiDB is needed.
 
         Raise UsageError for options that do not fit that target. --before-drop is resolved here.
         """

@@ -27,6 +27,7 @@ class ExportRequest(Struct, frozen=True):
     - `is_now`: stores are exported as of this machine's current time, to include all their data.
     - `borrowed`: the schemas to use instead of the source's own (--schemas-from).
     - `keeps_ttl`: the schema files leave TTL on for the tables that have it on.
+    - `accounts`: the patterns of an export of accounts, whose `tables` are the privilege tables.
     """
 
     to: StorageSpec
@@ -41,6 +42,7 @@ class ExportRequest(Struct, frozen=True):
     is_now: bool = False
     borrowed: BorrowedSchemas | None = None
     keeps_ttl: bool = False
+    accounts: tuple[str, ...] = ()
 
     def settings(self) -> dict[str, object]:
         """Return the settings that must be unchanged when the export is resumed."""
@@ -51,6 +53,7 @@ class ExportRequest(Struct, frozen=True):
             "file_size": self.files.file_size,
             "filter": list(self.tables.texts) if self.tables is not None else [],
             **({"partition": partitions} if partitions else {}),
+            **({"accounts": list(self.accounts)} if self.accounts else {}),
             "time_zone": self.files.time_zone,
             "key_format": self.files.key_format.value,
             "skip_damaged": self.skips_damaged,

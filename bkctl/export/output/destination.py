@@ -135,7 +135,7 @@ class Destination:
             if saved.get(name) != settings.get(name):
                 label = _SETTING_LABELS.get(name, f"--{name.replace('_', '-')}")
                 was, now = _text(saved.get(name)), _text(settings.get(name))
-                if name in ("filter", "partition"):
+                if name in ("filter", "partition", "accounts"):
                     was, now = private(was), private(now)
                 raise UsageError(
                     f"{self.where}: cannot resume the export: it was started with {label} "

@@ -28,6 +28,8 @@ from bkctl.repository.read.lost_keys import Loss, TablesByKey
 from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.source.chain import plan_chain
 from bkctl.storage.url import StorageSpec, open_storage
+from bkctl.tidb.settings.cluster_settings import read_resource_groups
+from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, table_of
 from bkctl.user_data import private
 from bkctl.verdict.kinds import Kind
@@ -57,6 +59,7 @@ class ChainContents(Contents):
         self._reader = reader
         meta, is_raw = reader.newest[1], reader.newest[1].is_raw_kv
         schema_reader, lost_schemas = (reader, []) if salvage is None else salvage.schema_reader()
+        self._schema_reader = schema_reader
         read_own = Schemas if is_raw else partial(schemas_at_end, schema_reader, request.tables)
         schemas = choose_schemas(request, read_own, meta.cluster_id, reader.end_ts)
         schemas = schemas.with_loaders(reader.loaders)
@@ -111,6 +114,7 @@ class ChainContents(Contents):
         )
         older = chain_damage(reader.chain).within(self.tables.keys | SCHEMA_KEYS).older
         self.lost += tuple(names.describe(each, "older keys") for each in older)
+        self.older_keys = KeySet.of(each.keys for each in older)
         self.settings = {
             "backups": list(self.backups),
             "end_ts": reader.end_ts,
@@ -123,6 +127,9 @@ class ChainContents(Contents):
 
     def sample_zones(self, is_cancelled: Callable[[], bool]) -> dict[str, list[str]]:
         return sample_zones(self._reader, self.tables.tables, self.notes.append, is_cancelled)
+
+    def resource_groups(self, problems: list[str]) -> list[ResourceGroup]:
+        return list(read_resource_groups(self._schema_reader.pairs, problems))
 
     def _missing(self, reader: ChainReader) -> KeySet:
         """Return the keys to export that the backup chain does not have."""

@@ -48,8 +48,10 @@ from bkctl.source.store_imports import loaders_in_stores
 from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.meta_reader import SchemaReader
+from bkctl.tidb.settings.cluster_settings import read_resource_groups
+from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS, table_of
+from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS, hash_range, table_of
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice
 
@@ -102,7 +104,11 @@ class StoreContents(Contents):
         if export.borrowed is None and policies_of(self.tables.tables):
             with peek(POLICIES) as reader:
                 schemas = replace(schemas, policies=tuple(reader.policies()))
-        self.schemas = schemas
+        self.schemas, self._groups = schemas, list[ResourceGroup]()
+        self._group_problems: list[str] = []
+        if export.accounts:
+            with peek(hash_range(b"ResourceGroups"), may_omit=export.skips_damaged) as reader:
+                self._groups += read_resource_groups(reader.records, self._group_problems)
         self._is_now = export.is_now
         if self.tables.has_schemas or self.tables.skips_meta:
             scope = replace(scope, keys=self.tables.keys)
@@ -128,6 +134,10 @@ class StoreContents(Contents):
     def close(self) -> None:
         """Close the store files that were opened to estimate the sizes of key ranges."""
         self.source.close()
+
+    def resource_groups(self, problems: list[str]) -> list[ResourceGroup]:
+        problems += self._group_problems
+        return self._groups
 
     def run(self, output: ScanOutput, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the unfinished key ranges from the stores.

@@ -11,12 +11,14 @@ from bkctl.export.model import rows_by_id
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas
 from bkctl.export.model.tables import ExportedTables, chosen_tables, databases_of, pairs_as_table
+from bkctl.keys import NO_KEYS, KeySet
 from bkctl.regions.spans import Span
 from bkctl.source.interface import PlannedSource
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.output import ScanOutput
 from bkctl.source.results import RunResult
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
+from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Flag
 from bkctl.verdict.notice import Message, Notice
@@ -33,6 +35,7 @@ class Contents:
     - `lost`, `doubted`: messages about the key ranges that are lost, and that are uncertain.
     - `backups`: the names of the backups in the chain, oldest first; empty if stores are read.
     - `minority`: the IDs of the Regions for which the available stores have no Raft quorum.
+    - `older_keys`: the keys that were filled from an older backup.
     """
 
     source: PlannedSource
@@ -46,6 +49,7 @@ class Contents:
     doubted: tuple[str, ...]
     backups: tuple[str, ...] = ()
     minority: tuple[int, ...] = ()
+    older_keys: KeySet = NO_KEYS
 
     @property
     def loads(self) -> list[Notice]:
@@ -64,6 +68,10 @@ class Contents:
         Only a backup can be sampled; stores are read by workers in whole key ranges.
         """
         return {}
+
+    def resource_groups(self, problems: list[str]) -> list[ResourceGroup]:
+        """Return the resource groups, and add a message to `problems` for each unreadable one."""
+        raise NotImplementedError
 
     def run(self, output: ScanOutput, finished: Sequence[Span], context: RunContext) -> RunResult:
         """Export the key ranges that are not `finished`; return the files and the failed ranges."""

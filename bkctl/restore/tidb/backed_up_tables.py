@@ -217,7 +217,7 @@ class BackedUpTables:
     def describe_omissions(self, *, with_users: bool) -> Iterator[Message]:
         """Yield notes on what the restore leaves out besides the tables."""
         if with_users:
-            yield describe_users(self.reader, self._schemas)
+            yield describe_users(self.reader)
         if note := describe_settings(self.settings, self._usable):
             yield note
 

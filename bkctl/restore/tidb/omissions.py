@@ -28,21 +28,16 @@ from bkctl.verdict.notice import Message, routine
 
 _MOST_NAMES = 10
 _USED_BINDINGS = (b"enabled", b"using", b"disabled")
-_READ_COPY = "restore --filter 'mysql.*' --rename mysql=mysql_old"
 
 
-def describe_users(chain: ChainReader, schemas: SchemaReader) -> Message:
-    """Return how to get the users. Only br restores a whole cluster from a backup of tables."""
+def describe_users(chain: ChainReader) -> Message:
+    """Return how to get the users."""
     try:
         if not has_accounts(chain):
             return routine("the backup has no users and grants; create them again where needed")
     except UNREADABLE as e:
-        return routine(f"--tidb does not restore users and grants, and cannot read them: {e}")
-    whole = "a restore into an empty cluster, without --tidb,"
-    return routine(
-        f"--tidb does not restore users and grants. To read them, {_READ_COPY}; "
-        f"{whole if schemas.databases else 'br restore full --with-sys-table'} includes them"
-    )
+        return routine(f"cannot read the backup's users and grants: {e}")
+    return routine("users and grants are restored only with --accounts, such as --accounts '*@*'")
 
 
 class OmittedSettings(Struct):

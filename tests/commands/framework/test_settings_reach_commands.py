@@ -18,7 +18,8 @@ _SELECTION = {"--start-ts", "--end-ts", "--txn", "--filter"}
 _SKIPS = "--allow-gaps", "--skip-damaged"
 # docs/configuration.md lists these, and --log and --overrule.
 _ONLY_TYPED = {
-    "restore": {"--pd", "--tidb", "--replace"},
+    "restore": {"--pd", "--tidb", "--replace", "--accounts"},
+    "export": {"--accounts"},
     "verify": {"--no-against", "--adopt"},
     "get": {"--allow-gaps"},
     "scan": {"--allow-gaps"},

@@ -1,0 +1,130 @@
+"""`export --accounts` writes private SQL, which never gives an account less protection."""
+
+import subprocess
+
+import pytest
+
+from tests.support.console import bkctl
+from tests.support.fake_cluster.sql import SqlProblem, SqlServer
+from tests.support.integration.sql_scripts import mysql_client
+from tests.support.real_stores import real_backups
+from tests.support.tidb.accounts import HASH, SAMPLE, backed_up_accounts, edge, user
+
+CORRUPT = b"\x80\x00\x09\x00\x00\x00" + HASH.encode()[:3]
+
+
+def export(folder, *options, source=None):
+    source = source or ("--storage", folder / "repo")
+    return bkctl("export", *source, "--to", folder / "out", "--jobs", 1, *options)
+
+
+def created(folder):
+    lines = (folder / "out" / "accounts.sql").read_text().splitlines()
+    return {each.split("'")[1]: each for each in lines if each.startswith("CREATE USER")}
+
+
+@pytest.mark.parametrize("source", [("--storage", "repo"), ("--db", "store")])
+def test_an_account_brings_its_roles_and_its_hash_reaches_only_a_private_file(tmp_path, source):
+    backed_up_accounts(
+        tmp_path, SAMPLE | {"role_edges": [edge("reader", "app"), edge("app", "reader")]}
+    )
+    done = export(tmp_path, "--accounts", "a?p", "--json", source=(source[0], tmp_path / source[1]))
+    assert (done.code, done.stderr) == (0, "")
+    assert done.document["accounts"] == [{"name": "'app'@'%'"}, {"name": "'reader'@'%'"}]
+    files = {each.name: each for each in (tmp_path / "out").iterdir()}
+    assert files.keys() == {"accounts.sql", "load.sh", "metadata"}
+    assert [name for name, each in files.items() if HASH in each.read_text()] == ["accounts.sql"]
+    assert files["accounts.sql"].stat().st_mode & 0o077 == 0
+    assert HASH not in done.stdout
+    text = files["accounts.sql"].read_text()
+    assert text.index("NO_AUTO_CREATE_USER") < text.rindex("CREATE USER") < text.index("\nGRANT")
+    for each in (
+        "GRANT INSERT ON `shop`.* TO 'app'@'%';",
+        "GRANT SELECT ON `shop`.`t` TO 'reader'@'%';",
+        "GRANT 'reader'@'%' TO 'app'@'%';",
+        "GRANT 'app'@'%' TO 'reader'@'%';",
+    ):
+        assert each in text.splitlines()
+
+
+def test_a_lost_require_locks_the_account(tmp_path):
+    backed_up_accounts(tmp_path, SAMPLE | {"global_priv": [SAMPLE["global_priv"][0], CORRUPT]})
+    refused = export(tmp_path, "--accounts", "app", "--accounts", "secure")
+    assert refused.code == 5
+    assert "--skip-damaged" in refused.stderr
+    done = export(tmp_path, "--accounts", "app", "--accounts", "secure", "--skip-damaged")
+    assert done.code == 8
+    assert "account 'secure'@'%': it comes back locked" in done.stderr
+    assert "ACCOUNT LOCK" in created(tmp_path)["secure"]
+    assert "ACCOUNT UNLOCK" in created(tmp_path)["app"]
+
+
+def test_a_pattern_without_an_account_does_not_succeed(tmp_path):
+    backed_up_accounts(tmp_path)
+    assert export(tmp_path, "--accounts", "ap%").code == 2
+    done = export(tmp_path, "--accounts", "app", "--accounts", "typo", "--dry-run")
+    assert (done.code, "typo: no account matches" in done.stderr) == (8, True)
+    assert export(tmp_path, "--accounts", "app", "--filter", "test.*").code == 2
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_filtered_backup_is_refused_without_useless_advice(tmp_path):
+    end_ts, source = backed_up_accounts(tmp_path), ("--storage", tmp_path / "filtered")
+    options = "--end-ts", end_ts, "--filter", "test.*", "--jobs", 1
+    assert bkctl("backup", "--db", tmp_path / "store", *source, *options).code == 0
+    done = export(tmp_path, "--accounts", "*", source=source)
+    assert (done.code, "the source has no accounts" in done.stderr) == (2, True)
+    assert "--allow-gaps" not in done.stderr
+
+
+def test_backups_of_br_and_its_log(tmp_path):
+    backups = real_backups()
+    done = export(tmp_path, "--accounts", "*", source=("--storage", backups / "shop"))
+    assert (done.code, "the source has no accounts" in done.stderr) == (2, True)
+    source = "--storage", backups / "full"
+    for name, more in (("alone", ()), ("later", ("--log", backups / "log"))):
+        done = export(tmp_path / name, "--accounts", "*", *more, source=source)
+        assert done.code == 0, done.stderr
+        assert list(created(tmp_path / name)) == ["root"]
+
+
+def load(folder, errors):
+    """Run load.sh; `errors` maps the starts of statements to their error numbers."""
+
+    def answer(statement):
+        for start, code in errors.items():
+            if statement.startswith(start):
+                raise SqlProblem(code, f"rejected: {statement}")
+        if "'ready'" in statement:
+            return [["ready", 1]]
+        return [["stage ended"]] if "'stage '" in statement else []
+
+    with SqlServer(answer) as server:
+        host, port = server.address.split(":")
+        client = mysql_client(), "--no-defaults", "-h", host, "-P", port, "-u", "root"
+        command = "bash", folder / "out" / "load.sh", *client
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert HASH not in done.stdout + done.stderr
+    return done, [each for each in server.statements if "'%'" in each]
+
+
+def test_the_script_skips_what_it_has_not_created_and_goes_on(tmp_path):
+    users = [*SAMPLE["user"], user("limited", Max_user_connections="3")]
+    backed_up_accounts(tmp_path, SAMPLE | {"user": users})
+    assert export(tmp_path, "--accounts", "*").code == 0
+    assert load(tmp_path, {})[0].returncode == 0
+
+    errors = {"CREATE USER 'app'": 1396, "CREATE USER 'root'": 1064, "CREATE USER 'secure'": 1819}
+    done, run = load(tmp_path, errors | {"GRANT SELECT ON `shop`.`t`": 1146, "DO ": 1054})
+    assert done.returncode == 8
+    assert done.stderr.splitlines()[:-1] == [
+        "error: account 'app'@'%' exists, and was left as it is",
+        "error: account 'root'@'%': it was not created: TiDB rejects it (error 1064)",
+        "error: account 'limited'@'%': this TiDB ignores MAX_USER_CONNECTIONS",
+    ]
+    later = [each for each in run if not each.startswith("CREATE USER")]
+    assert [each.split()[0] for each in later] == ["CREATE", "ALTER", "GRANT", "REPLACE"]
+    assert "REQUIRE X509" in later[1]
+
+    done, run = load(tmp_path, {"SET sql_mode": 1231})
+    assert (done.returncode, run) == (1, [])

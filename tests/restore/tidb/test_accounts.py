@@ -1,0 +1,125 @@
+"""`restore --tidb --accounts` creates accounts, and changes existing ones only on request."""
+
+import json
+import re
+
+import pytest
+
+from bkctl.tidb.accounts.model import UNFINISHED
+from tests.support.console import bkctl
+from tests.support.fake_cluster.sql import SqlServer
+from tests.support.real_stores import real_backups
+from tests.support.tidb.accounts import HASH, SAMPLE, LiveAccounts, backed_up_accounts, user
+
+ONLY_ROOT = {"user": [user("root")]}
+ROTATED = SAMPLE | {"user": [each | {"authentication_string": ""} for each in SAMPLE["user"]]}
+
+
+@pytest.fixture(scope="module")
+def repo(tmp_path_factory):
+    backed_up_accounts(folder := tmp_path_factory.mktemp("accounts"))
+    return folder / "repo"
+
+
+def restore(repo, live, *options, env=None):
+    with SqlServer(live.answer) as server:
+        done = bkctl("restore", "--storage", repo, "--tidb", server.address, *options, env=env)
+    assert HASH not in done.stdout + done.stderr
+    if live.changes:
+        session = server.statements[: server.statements.index(live.changes[0])]
+        assert "NO_AUTO_CREATE_USER" in [each for each in session if "sql_mode" in each][-1]
+    return done
+
+
+def statuses(done):
+    return {each["name"].split("'")[1]: each["status"] for each in done.document["accounts"]}
+
+
+def test_a_new_account_is_locked_until_its_last_statement(repo):
+    live = LiveAccounts(ONLY_ROOT, SAMPLE)
+    assert statuses(restore(repo, live, "--accounts", "app", "--json", "--dry-run")) == {
+        "app": "created",
+        "reader": "created",
+    }
+    assert not live.changes
+    done = restore(repo, live, "--accounts", "app")
+    assert (done.code, done.stderr) == (0, "")
+    first, *grants, last = (each for each in live.changes if "'app'@'%'" in each)
+    assert re.match("CREATE USER .* ACCOUNT LOCK", first)
+    assert grants == ["GRANT INSERT ON `shop`.* TO 'app'@'%'", "GRANT 'reader'@'%' TO 'app'@'%'"]
+    assert re.match(f"ALTER USER .*{re.escape(HASH)}.* ACCOUNT UNLOCK", last)
+
+
+def test_a_rejected_account_is_removed_and_stops_no_other(repo):
+    after = SAMPLE | {"user": [each for each in SAMPLE["user"] if each["User"] != "app"]}
+    live = LiveAccounts(ONLY_ROOT, after, {"ALTER USER 'app'": 1064})
+    done = restore(repo, live, "--accounts", "*", "--json")
+    assert (done.code, done.document["status"]) == (8, "partial")
+    assert statuses(done) == {
+        "app": "failed",
+        "reader": "created",
+        "root": "equal",
+        "secure": "created",
+    }
+    assert "DROP USER 'app'@'%'" in live.changes
+
+
+def test_a_clause_that_the_server_ignores_is_listed(repo):
+    live = LiveAccounts(ONLY_ROOT, SAMPLE | {"db": []})
+    done = restore(repo, live, "--accounts", "app")
+    assert done.code == 8
+    assert "'app'@'%': it differs from the backup in privileges" in done.stderr
+
+
+def test_a_failing_cluster_ends_the_run_and_the_next_completes_the_account(repo):
+    done = restore(repo, LiveAccounts(ONLY_ROOT, errors={"ALTER": 9002}), "--accounts", "secure")
+    assert done.code == 1
+    attributes = json.dumps({"metadata": json.loads(UNFINISHED)})
+    live = LiveAccounts({"user": [user("secure", User_attributes=attributes)]}, SAMPLE)
+    assert restore(repo, live, "--accounts", "secure", "--resume").code == 0
+    assert [each.split(" IDENTIFIED")[0] for each in live.changes] == ["ALTER USER 'secure'@'%'"]
+
+
+@pytest.mark.parametrize(
+    ("options", "login", "reset", "code"),
+    [
+        ("--accounts *", "root@%", [], 8),
+        ("--accounts * --replace", "root@%", ["app", "reader", "secure"], 0),
+        ("--accounts * --replace", "app@%", ["secure"], 0),
+        ("--accounts app --replace", "root@%", ["app"], 8),
+        ("--accounts root --replace", "root@%", [], 8),
+        ("--accounts root@* --replace", "secure@%", ["root"], 0),
+    ],
+)
+def test_which_accounts_are_reset(repo, options, login, reset, code):
+    live = LiveAccounts(ROTATED, SAMPLE, login=login)
+    done = restore(repo, live, *options.split())
+    assert done.code == code
+    assert [each.split("'")[1] for each in live.changes] == reset
+    assert ("warning" in done.stderr) == bool(code)
+
+
+def test_an_account_whose_protection_is_rejected_gets_no_privileges(repo):
+    live = LiveAccounts(ROTATED | {"db": []}, errors={"ALTER USER": 1105})
+    assert restore(repo, live, "--accounts", "app", "--replace").code == 8
+    assert [each.split()[0] for each in live.changes] == ["ALTER"]
+
+
+def test_a_damaged_backup_resets_nothing(tmp_path):
+    backed_up_accounts(tmp_path, SAMPLE | {"db": [b"\x80\x00\x09\x00\x00\x00"]})
+    live = LiveAccounts(SAMPLE)
+    done = restore(tmp_path / "repo", live, "--accounts", "app", "--replace", "--skip-damaged")
+    assert (done.code, live.changes) == (8, [])
+
+
+def test_only_a_typed_filter_restores_tables(repo):
+    live = LiveAccounts(ONLY_ROOT)
+    done = restore(repo, live, "--accounts", "app", env={"BKCTL_FILTER": "test.*"})
+    assert (done.code, live.changes) == (2, [])
+    assert "--ignore-setting filter" in done.stderr
+
+
+def test_accounts_as_of_a_log():
+    backups, live = real_backups(), LiveAccounts({"user": [user("other")]}, login="other@%")
+    options = "--log", backups / "log", "--accounts", "root", "--dry-run", "--json"
+    assert statuses(restore(backups / "full", live, *options)) == {"root": "created"}

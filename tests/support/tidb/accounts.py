@@ -1,0 +1,104 @@
+"""A made-up TiDB with accounts, and a server that answers a restore's queries about its own."""
+
+import re
+
+from examples.tikv_store import TikvStore
+from tests.support.fake_cluster.sql import SqlProblem
+from tests.support.take_backup import backup
+from tests.tidb.made import MadeTidb, column, number, row_key, row_v2
+
+HASH = "*" + "A1" * 20
+TABLES = [
+    "user",
+    "global_priv",
+    "global_grants",
+    "db",
+    "tables_priv",
+    "columns_priv",
+    "role_edges",
+    "default_roles",
+]
+
+
+def user(name, **more):
+    """Return a row of mysql.user."""
+    row = {"Host": "%", "User": name, "authentication_string": HASH, "Account_locked": "N"}
+    return row | more
+
+
+def edge(role, to):
+    return {"FROM_HOST": "%", "FROM_USER": role, "TO_HOST": "%", "TO_USER": to}
+
+
+SAMPLE = {
+    "user": [user("root"), user("app"), user("secure"), user("reader", Account_locked="Y")],
+    "global_priv": [
+        {"Host": "%", "User": "app", "Priv": "{}"},
+        {"Host": "%", "User": "secure", "Priv": '{"ssl_type":2}'},
+    ],
+    "db": [{"Host": "%", "DB": "shop", "User": "app", "Insert_priv": "Y"}],
+    "tables_priv": [
+        {"Host": "%", "DB": "shop", "User": "reader", "Table_name": "t", "Table_priv": "Select"}
+    ],
+    "role_edges": [edge("reader", "app")],
+}
+
+
+def columns_of(rows):
+    return list(dict.fromkeys(name for row in rows for name in row)) or ["Host"]
+
+
+def write_accounts(tidb, tables):
+    """Create the privilege tables with text columns. A row of bytes is stored as it is."""
+    for table in TABLES:
+        rows = tables.get(table, [])
+        names = columns_of(row for row in rows if isinstance(row, dict))
+        columns = [column(at, name) for at, name in enumerate(names, 1)]
+        info = tidb.create_table("mysql", table, cols=columns, pk_is_handle=False)
+        for handle, row in enumerate(rows, 1):
+            if isinstance(row, dict):
+                values = (row[name].encode() if name in row else None for name in names)
+                stored = row_v2(dict(enumerate(values, 1)))
+            tidb.put(row_key(info["id"], number(handle)), stored if isinstance(row, dict) else row)
+
+
+def backed_up_accounts(folder, tables=SAMPLE):
+    """Write the store `folder`/store, back it up to `folder`/repo, and return the timestamp."""
+    with TikvStore(folder / "store") as store:
+        store.set_regions([(2, b"", b"", 1)])
+        tidb = MadeTidb(store, 1 << 58)
+        with store.batched():
+            write_accounts(tidb, tables)
+            tidb.create_table("test", "t")
+        end_ts = tidb.mark()
+        store.flush()
+    backup(folder / "store", folder / "repo", end_ts=end_ts)
+    return end_ts
+
+
+class LiveAccounts:
+    """Shows the rows `before` until a statement changes something, and then those `after`.
+
+    `errors` maps regular expressions to the error numbers of the statements that match them. As
+    with a syntax error, the text quotes the statement.
+    """
+
+    def __init__(self, before, after=None, errors=None, login="root@%"):
+        self._tables, self._after = before, after or before
+        self._errors, self._login, self.changes = errors or {}, login, []
+
+    def answer(self, statement):
+        if found := re.fullmatch(r"(SHOW COLUMNS|SELECT CAST.*) FROM mysql\.(\w+)", statement):
+            names = columns_of(rows := self._tables.get(found[2], []))
+            if found[1] == "SHOW COLUMNS":
+                return [[each] for each in names]
+            return [[row.get(each) for each in names] for row in rows]
+        if statement.startswith("SELECT CURRENT_USER()"):
+            return [[self._login, 0]]
+        if not re.match(r"SET (?!DEFAULT)", statement):
+            self.changes.append(statement)
+            self._tables = self._after
+        for pattern, code in self._errors.items():
+            if re.match(pattern, statement):
+                raise SqlProblem(code, f"rejected: {statement}")
+        return []
