@@ -137,6 +137,7 @@ class BackedUpAccounts(Struct, frozen=True):
 
     def restore_alone(self) -> None:
         """Restore the accounts, and print the result. The verdict has the exit code."""
+        self._warn_of_unused_renames()
         if not self.options.output.json:
             page = Page.of_stdout()
             page.line(f"{page.bold(str(self.request.sql))}: accounts")
@@ -153,6 +154,15 @@ class BackedUpAccounts(Struct, frozen=True):
         tasks.record_result(document, name=self.backups[-1])
         if self.options.output.json:
             print_json(document)
+
+    def _warn_of_unused_renames(self) -> None:
+        from bkctl.tidb.accounts.renamed_grants import renamed
+        from bkctl.tidb.rewrite.rename_rules import Renames
+
+        for rule in self.options.tidb.rename or ():
+            own = Renames.parse([rule])
+            if all(renamed(each, own) == each for each in self.request.selection.accounts):
+                log.warning("account", f"--rename {private(rule)} changes no grant; check the name")
 
     def restore_after_tables(self, ctx: typer.Context) -> dict[str, object]:
         """Restore the accounts, print their part of the report, and return its JSON fields."""

@@ -34,7 +34,6 @@ from bkctl.process.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.shell import shell_command
-from bkctl.verdict.decision import is_finished
 
 if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
@@ -181,9 +180,7 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
         into, storage = into_pd(pd, request), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
             into = replace(into, hosts=pool)
-            code = _into_running_cluster(options, into, server, empty_indexes)
-        if then is not None and is_finished(code):
-            then()
+            code = _into_running_cluster(options, into, server, empty_indexes, then)
     else:
         as_json = options.output.json
         code = into_directory(request, options.progress, as_json, dry_run=options.dry_run)
@@ -272,11 +269,13 @@ def _into_running_cluster(
     into: ClusterRequest,
     server: SqlServer | None,
     empty_indexes: frozenset[tuple[int, int]],
+    then: Callable[[], dict[str, object]] | None,
 ) -> int:
     """Restore into a running cluster in the mode that the options select; return the exit code.
 
     --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
-    are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`.
+    are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`, and `then` restores
+    the accounts.
     """
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if server is not None:
@@ -289,6 +288,7 @@ def _into_running_cluster(
             dry_run=dry_run,
             empty_indexes=empty_indexes,
             log_spec=None if options.log_backup.log_url is None else options.log_backup.spec(),
+            then=then,
         )
     if options.cluster.as_new:
         return put_back(into, options.progress, as_json, dry_run=dry_run)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -109,11 +109,13 @@ def into_tidb(
     dry_run: bool,
     empty_indexes: frozenset[tuple[int, int]] = frozenset(),
     log_spec: StorageSpec | None = None,
+    then: Callable[[], dict[str, object]] | None = None,
 ) -> int:
     """Restore tables from a backup into a running TiDB, print the result, and return the exit code.
 
     With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`. `log_spec` is
     --log; the preview of its replay has already named the tables that TiDB can bring back itself.
+    `then` restores the accounts after the tables, and returns their JSON fields.
     """
     from bkctl.restore.tidb.model import TablesRequest
     from bkctl.restore.tidb.run import plan_tables, restore_tables
@@ -130,19 +132,17 @@ def into_tidb(
     else:
         with closing(TransferLine(progress.value)) as line:
             result = restore_tables(tables, tell_of_cluster, line.show)
-            interrupts.settle()
+            if then is None:
+                interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_gaps(what, result.plan)
     files = save_sql(result.left_sql, result.run_id)
     document = _document(request, result, dry_run=dry_run)
     document |= files.fields() | {"ttl_file": files.ttl and str(files.ttl)}
     warn_of_skipped(result.plan.warnings)
-    record_restore_result(document, result.plan, result.findings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")
-    if as_json:
-        print_json(document)
-    else:
+    if not as_json:
         page = Page.of_stdout()
         _print(page, request, result, dry_run=dry_run)
         print_replacement(page, result.replacement, dry_run=dry_run)
@@ -154,6 +154,16 @@ def into_tidb(
         log.warning("orphans", message)
     for message in result.warnings:
         log.warning("cluster", message)
+    try:
+        if then is not None and not result.findings:
+            document |= then() | ({"status": "different"} if result.is_different else {})
+    except BaseException:
+        document["status"] = "failed"
+        raise
+    finally:
+        record_restore_result(document, result.plan, result.findings)
+        if as_json:
+            print_json(document)
     if result.findings or result.is_different:
         damage_report.report_corruption(what, result.findings)
         return DamagedBackupError.exit_code

@@ -42,6 +42,7 @@ def _fitted(advice: Advice, options: RestoreOptions) -> Advice:
         # These options of a restore mean something else in an export.
         others = "pd", "resume", "key_format", *options.tls.values(), *options.hosts.values()
         values = dict.fromkeys(others) | {
+            "accounts": None,
             "names": tuple(filter(None, (options.backup, options.name))),
             "overrule": tuple(each for each in options.overrule or () if each == Overrule.FINDINGS),
             "to": _unused("exported"),

@@ -44,7 +44,7 @@ from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import shown_rows
 from bkctl.user_data import private_key
 from bkctl.verdict.decision import Verdict, way_out
-from bkctl.verdict.kinds import Flag, Kind
+from bkctl.verdict.kinds import Flag, Kind, Level
 from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
@@ -130,13 +130,7 @@ def read_accounts(
     gaps = KeySet.of(keys for each in contents.gaps for keys in each.keys.ranges)
     if USER not in tables or (contents.backups and not _keys(tables[USER]) - gaps):
         raise _no_accounts()
-    absent = [
-        Notice(Kind.NOT_IN_BACKUP, {"what": f"table mysql.{name} is not", "backup": backup})
-        for name in TABLES
-        for backup in contents.backups[-1:]
-        # Releases before 5.1 have no dynamic privileges.
-        if name not in tables and name != "global_grants"
-    ]
+    absent = [_absent(contents, name) for name in TABLES if name not in tables]
     verdict.admit([*contents.gaps, *absent])
     problems: list[str] = []
     groups = contents.resource_groups(problems)
@@ -155,9 +149,8 @@ def read_accounts(
     lost = gaps | KeySet.of(each.keys for each in (*source.lost, *source.omitted, *result.lost))
     lost |= KeySet.of(KeyRange(key, key + b"\0") for key in corrupt)
     unsure = KeySet.of(each.keys for each in (*source.uncertain, *result.uncertain))
-    unsure |= contents.older_keys
+    unsure |= contents.older_keys | _concerned(verdict, Level.WRONG)
     losses = [*contents.lost, *contents.doubted, *corrupt.values(), contents.schemas.loss]
-    losses += [f"table mysql.{name} is missing" for name in TABLES[:2] if name not in tables]
     verdict.admit(inexact("accounts may be missing or wrong", each) for each in losses if each)
 
     accounts = accounts_in({name: own.values() for name, own in rows.items()})
@@ -176,8 +169,32 @@ def read_accounts(
     verdict.admit(selection.notices)
     for message in (*contents.schemas.notes, *contents.notes, *problems):
         context.notify(message)
-    is_damaged = bool(absent or contents.tables.keys & (lost | unsure))
-    return replace(selection, is_damaged=is_damaged or GLOBAL_PRIV not in tables)
+    doubtful = lost | unsure | _concerned(verdict, Level.SUSPECTED)
+    return replace(selection, is_damaged=bool(absent or contents.tables.keys & doubtful))
+
+
+def _absent(contents: Contents, table: str) -> Notice:
+    what = f"the rows of mysql.{table}"
+    if contents.backups:
+        return Notice(
+            Kind.NOT_IN_BACKUP, {"what": f"{what} are not", "backup": contents.backups[-1]}
+        )
+    return Notice(Kind.NOT_IN_STORES, {"what": what, "reason": "the table has no definition"})
+
+
+def _concerned(verdict: Verdict, level: Level) -> KeySet:
+    """Return the keys that were admitted at `level` although their rows may be wrong.
+
+    Missing keys do not count, and neither does a suspicion that the user has overruled.
+    """
+    return KeySet.of(
+        keys
+        for each in verdict.notices
+        if each.level is level
+        and each.kind not in (Kind.NOT_IN_BACKUP, Kind.NOT_IN_STORES)
+        and (level is Level.WRONG or not verdict.allows(each.kind.value.way_out))
+        for keys in each.keys.ranges
+    )
 
 
 def _keys(table: ExportedTable) -> KeySet:

@@ -88,6 +88,11 @@ def tables_to_export(
     """
     if is_raw and request.borrowed is not None:
         raise UsageError("--schemas-from does not apply to RawKV data; remove it")
+    if request.accounts and not schemas.has_tables:
+        raise UsageError(
+            "--accounts: cannot find the accounts because the source has no TiDB schemas; bkctl "
+            "export can take them from a backup or another store with --schemas-from"
+        )
     if request.tables is not None and not schemas.has_tables:
         raise UsageError(
             "--filter: cannot select tables because the source has no TiDB schemas; omit --filter, "

@@ -29,7 +29,7 @@ from bkctl.tidb.accounts.model import (
     differences,
     with_roles,
 )
-from bkctl.tidb.accounts.renamed_grants import renamed
+from bkctl.tidb.accounts.renamed_grants import is_like, renamed
 from bkctl.tidb.accounts.selection import Selection, needed_groups
 from bkctl.tidb.accounts.statements import Step
 from bkctl.tidb.rewrite.rename_rules import Renames
@@ -48,6 +48,8 @@ class Status(StrEnum):
     EQUAL = "equal"
     KEPT = "kept"
     """It exists, differs, and was left as it is."""
+    SKIPPED = "skipped"
+    """It is missing, but could lock the restore's own user out."""
     FAILED = "failed"
     """It still differs, because TiDB has rejected or ignored something."""
 
@@ -105,13 +107,23 @@ def _read_live(sql: RestoreSession) -> dict[AccountName, Account]:
         ) from None
 
 
+def _admits(account: AccountName, client: AccountName) -> bool:
+    """Return whether TiDB may choose an account for a client's login. A netmask is not checked."""
+    hosts = [client.host, *["localhost"] * (client.host in ("127.0.0.1", "::1"))]
+    is_near = "/" in account.host or any(is_like(account.host, each) for each in hosts)
+    return account.user == client.user and is_near
+
+
 class _AccountRestore:
     """Decides what to do with each account, and then does it."""
 
     def __init__(self, request: AccountsRequest, sql: RestoreSession) -> None:
         self._request, self._sql, self._live = request, sql, _read_live(sql)
-        ((login, lifetime),) = sql.rows("SELECT CURRENT_USER(), @@GLOBAL.default_password_lifetime")
+        ((login, client, lifetime),) = sql.rows(
+            "SELECT CURRENT_USER(), USER(), @@GLOBAL.default_password_lifetime"
+        )
         user, _, host = str(login).rpartition("@")
+        self._client = AccountName(user, str(client).rpartition("@")[2])
         self._own = with_roles([AccountName(user, host.lower())], self._live)
         self._always_ages, self._needs_reload = int(lifetime) > 0, False
         self._wanted = {e.name: renamed(e, request.renames) for e in request.selection.accounts}
@@ -119,11 +131,16 @@ class _AccountRestore:
 
     def _plan(self, account: Account) -> RestoredAccount:
         name, selection = account.name, self._request.selection
-        if (live := self._live.get(name)) is None or live.login.attributes == UNFINISHED:
+        live, is_named = self._live.get(name), selection.patterns.names(name)
+        if live is None and not is_named and _admits(name, self._client):
+            problem = "it could take over the restore's own login; to create it, name it"
+            notice = routine(str(account_notice(name, problem)))
+            return RestoredAccount(name, Status.SKIPPED, notices=[notice])
+        if live is None or live.login.attributes == UNFINISHED:
             return RestoredAccount(name, Status.CREATED)
         if not (found := differences(account, live)):
             return RestoredAccount(name, Status.EQUAL)
-        is_named, is_expected = selection.patterns.names(name), False
+        is_expected = False
         if name in self._own:
             why = "the restore is logged in with it; to reset it, use another --tidb-user"
             is_expected = not is_named and selection.patterns.takes(name)

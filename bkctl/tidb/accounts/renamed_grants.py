@@ -39,10 +39,10 @@ def _grants(account: Account, renames: Renames) -> Iterator[Grant]:
     yield from staying
     patterns = sorted({e.database for e in account.grants if e.database and not e.table})
     for old, new in renames.databases.items():
-        matching = [each for each in patterns if _matches(each, old)]
+        matching = [each for each in patterns if is_like(each, old)]
         # TiDB uses one matching pattern, and does not add up their privileges.
         is_moved = any(_new_name(each, renames) == new for each in matching)
-        if matching and not is_moved and not _matches(matching[0], new):
+        if matching and not is_moved and not is_like(matching[0], new):
             own = (e for e in account.grants if e.database == matching[0] and not e.table)
             yield from (each._replace(database=_escaped(new)) for each in own)
 
@@ -52,9 +52,10 @@ def _new_name(pattern: str, renames: Renames) -> str | None:
     return renames.databases.get("".join(each[-1] for each in _PIECE.findall(pattern.lower())))
 
 
-def _matches(pattern: str, database: str) -> bool:
+def is_like(pattern: str, name: str) -> bool:
+    """Return whether the pattern of a database or a host in a privilege table matches `name`."""
     pieces = (_WILDCARDS.get(each) or re.escape(each[-1]) for each in _PIECE.findall(pattern))
-    return bool(re.fullmatch("".join(pieces), database, re.DOTALL | re.IGNORECASE))
+    return bool(re.fullmatch("".join(pieces), name, re.DOTALL | re.IGNORECASE))
 
 
 def _escaped(database: str) -> str:

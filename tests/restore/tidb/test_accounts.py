@@ -9,7 +9,10 @@ from bkctl.tidb.accounts.model import UNFINISHED
 from tests.support.console import bkctl
 from tests.support.fake_cluster.sql import SqlServer
 from tests.support.real_stores import real_backups
+from tests.support.restore.tables import Made, in_use
+from tests.support.restore.tables import restore as restore_tables
 from tests.support.tidb.accounts import HASH, SAMPLE, LiveAccounts, backed_up_accounts, user
+from tests.tidb.made import table_info
 
 ONLY_ROOT = {"user": [user("root")]}
 ROTATED = SAMPLE | {"user": [each | {"authentication_string": ""} for each in SAMPLE["user"]]}
@@ -110,6 +113,46 @@ def test_a_damaged_backup_resets_nothing(tmp_path):
     live = LiveAccounts(SAMPLE)
     done = restore(tmp_path / "repo", live, "--accounts", "app", "--replace", "--skip-damaged")
     assert (done.code, live.changes) == (8, [])
+
+
+def test_no_wildcard_creates_an_account_that_takes_over_the_login(tmp_path):
+    users = [user("root"), user("root", Host="10.%"), user("root", Host="192.%")]
+    backed_up_accounts(tmp_path, {"user": users})
+    for pattern, status in (("*", "skipped"), ("root", "created")):
+        options = "--accounts", pattern, "--dry-run", "--json"
+        done = restore(tmp_path / "repo", LiveAccounts(ONLY_ROOT), *options)
+        assert [each["status"] for each in done.document["accounts"]] == [
+            "equal",
+            status,
+            "created",
+        ]
+
+
+@pytest.mark.parametrize(("errors", "code"), [({}, 0), ({"GRANT": 9002}, 1)])
+def test_accounts_follow_the_tables(repo, tmp_path, errors, code):
+    live, made = LiveAccounts(ONLY_ROOT, SAMPLE, errors), Made(repo, [table_info(1, "t")])
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        own = r"(SHOW COLUMNS|SELECT CAST)|SELECT CURRENT_USER\(\), USER|\w+ USER |GRANT "
+        sql.answer = lambda each: (live if re.match(own, each) else tidb).answer(each)
+        options = "--filter", "*.*", "--accounts", "app", "--json"
+        done = restore_tables(made, cluster, sql, *options)
+    assert done.code == code, done.stderr
+    assert [each["name"] for each in done.document["tables"]] == ["test.t"]
+    kinds = [each.split()[0] for each in sql.statements]
+    assert kinds.index("RENAME") < kinds.index("GRANT")
+    if code:
+        assert done.document["status"] == "failed"
+        command = re.search("To finish the accounts, run: (.*)", done.stderr)[1]
+        assert ("--accounts app" in command, "--filter" in command) == (True, False)
+    else:
+        assert statuses(done) == {"app": "created", "reader": "created"}
+
+
+def test_a_rename_applies_to_grants(repo):
+    live, rules = LiveAccounts(ONLY_ROOT), ("--rename", "shop=copy", "--rename", "typo=other")
+    done = restore(repo, live, "--accounts", "app", *rules)
+    assert "GRANT SELECT ON `copy`.`t` TO 'reader'@'%'" in live.changes
+    assert re.findall(r"--rename (\S+) changes no grant", done.stderr) == ["typo=other"]
 
 
 def test_only_a_typed_filter_restores_tables(repo):

@@ -94,7 +94,7 @@ class LiveAccounts:
                 return [[each] for each in names]
             return [[row.get(each) for each in names] for row in rows]
         if statement.startswith("SELECT CURRENT_USER()"):
-            return [[self._login, 0]]
+            return [[self._login, self._login.replace("%", "10.0.0.9"), 0]]
         if not re.match(r"SET (?!DEFAULT)", statement):
             self.changes.append(statement)
             self._tables = self._after
