@@ -30,8 +30,10 @@ LONG = "l" * 63
 BACKED_UP = (
     "CREATE SEQUENCE numbers NOCACHE",
     "CREATE TABLE a (id INT PRIMARY KEY AUTO_INCREMENT, n INT, CONSTRAINT positive CHECK (n > 0))",
-    "CREATE TABLE c (id INT PRIMARY KEY, up INT, CONSTRAINT k FOREIGN KEY (up) REFERENCES c (id))",
+    """CREATE TABLE c (id INT PRIMARY KEY, up INT, KEY (up),
+       CONSTRAINT k FOREIGN KEY (up) REFERENCES c (id))""",
     """CREATE TABLE b (id INT PRIMARY KEY DEFAULT NEXTVAL(shop.numbers), a INT, c INT,
+       KEY (a), KEY (c),
        CONSTRAINT to_a FOREIGN KEY (a) REFERENCES a (id) ON DELETE CASCADE,
        CONSTRAINT to_c FOREIGN KEY (c) REFERENCES c (id))""",
     f"CREATE TABLE {LONG}1 (id TINYINT PRIMARY KEY AUTO_INCREMENT, at DATE)"
@@ -90,8 +92,8 @@ def site(release, tmp_path, monkeypatch):
         with sql.transaction() as transaction:
             end_ts = int(transaction.rows("SELECT @@tidb_current_ts")[0][0])
         for source, cluster_id in (("own", CLUSTER_ID), ("other", 77)):
-            TikvStore(store := tmp_path / source / "store", cluster_id=cluster_id).close()
-            copy_commits(tmp_path / "tidb" / "data", store)
+            (store := tmp_path / source / "store").parent.mkdir()
+            copy_commits(tmp_path / "tidb" / "data", store, cluster_id)
             backup(store, tmp_path / source / "backups", end_ts=end_ts)
         for each in ("DROP DATABASE shop", "CREATE DATABASE shop", "USE shop", *BACKED_UP):
             sql.rows(each)

@@ -32,7 +32,7 @@ _EVERYDAY = {
     "--end-key --csv",
     "regions": "--db --region-map --pd --check --raft",
     "restore": "--storage --at --log --to --update --pd --as-new --tidb --rename --filter "
-    "--accounts --before-drop --topology --verify --resume --dry-run",
+    "--replace --accounts --before-drop --topology --verify --resume --dry-run",
     "status": "--storage --log --max-age --store-id --metrics-file --json",
     "undo": "--txn --start-ts --end-ts --filter --tidb --apply --overwrite --pd --storage --log",
     "verify": "--storage --log --all --level --subset --against --topology --region-map --jobs",

@@ -238,7 +238,7 @@ class Replacer:
         self._connect([each for group in groups for each in group])
         old = {e.new_name: tables.temporary_name(e) for e in checked}
         self._continue_ids({name: own for name, own in old.items() if name in tables.replaced})
-        self._advance_sequences()
+        self._advance_sequences(is_kept=bool(self.why_kept) or len(checked) < len(tables.with_rows))
         live = LiveTables(self._pd)
         parents = {folded(each.parent) for each in live.references if each.key.is_enforced}
 
@@ -298,11 +298,12 @@ class Replacer:
                 own = quoted(*old), found[old], quoted(*new), found[new]
                 carry_over.continue_ids(self._sql, *own)
 
-    def _advance_sequences(self) -> None:
+    def _advance_sequences(self, *, is_kept: bool) -> None:
+        """Advance the existing sequences. If an old table `is_kept`, none may go back."""
         sequences = [each for each in self._waiting if each.table.sequence is not None]
         found = read_tables(self._pd, (each.new_name for each in sequences)) if sequences else {}
         for each in sequences:
-            name, is_kept = quoted(*each.new_name), bool(self.why_kept)
+            name = quoted(*each.new_name)
             if (live := found.get(each.new_name)) is None:
                 self.problems.append(f"sequence {each.display_name} was dropped during the restore")
                 continue

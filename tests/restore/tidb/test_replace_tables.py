@@ -175,6 +175,7 @@ def test_a_killed_run_is_finished_by_the_next(site, step, again):
     site.sql.statements.clear()
     done = site.restore(*again, "--replace")
     assert (done.code, "warning" in done.stderr) == (0, False), done.stderr
+    assert "waiting" not in done.stderr
     assert_replaced(site, before)
     if "--resume" in again:
         assert not any(each.startswith("CREATE TABLE") for each in site.sql.statements)
