@@ -132,10 +132,10 @@ class NewTables:
         refusal = UsageError(
             f"{what}{f' and {len(more):,} more' * bool(more)}. Choose other names with --rename, "
             "or swap the tables with --replace"
-        )
-        if not any(each.is_copy for each in taken):  # Otherwise the user has chosen these names.
-            refusal.advising(renaming((each.old_name for each in taken), "old", existing))
-        raise refusal.advising(Advice("To replace what is in the cluster", {"replace": True}))
+        ).advising(Advice("To replace what is in the cluster", {"replace": True}))
+        if any(each.is_copy for each in taken):  # The user has chosen these names.
+            raise refusal
+        raise refusal.advising(renaming((each.old_name for each in taken), "old", existing))
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
         """Return the tables that exist in the cluster in any database that occurs in `names`.
