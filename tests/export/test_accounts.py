@@ -4,11 +4,16 @@ import subprocess
 
 import pytest
 
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.table_filter import TableFilter
 from tests.support.console import bkctl
 from tests.support.fake_cluster.sql import SqlProblem, SqlServer
 from tests.support.integration.sql_scripts import mysql_client
+from tests.support.partial_backups import make_partial
 from tests.support.real_stores import real_backups
 from tests.support.tidb.accounts import HASH, SAMPLE, backed_up_accounts, edge, user
+from tests.tidb.made import number, row_key
 
 CORRUPT = b"\x80\x00\x09\x00\x00\x00" + HASH.encode()[:3]
 
@@ -57,6 +62,32 @@ def test_a_lost_require_locks_the_account(tmp_path):
     assert "account 'secure'@'%': it comes back locked" in done.stderr
     assert "ACCOUNT LOCK" in created(tmp_path)["secure"]
     assert "ACCOUNT UNLOCK" in created(tmp_path)["app"]
+
+
+@pytest.mark.parametrize(
+    ("table", "row", "is_lost", "locked"),
+    [
+        ("global_priv", 2, True, {"root", "secure", "reader"}),
+        ("global_priv", 1, False, {"root", "app", "reader"}),
+        ("user", 2, False, {"app", "reader"}),
+        ("db", 1, True, {"reader"}),
+    ],
+)
+def test_lost_and_uncertain_keys_of_a_partial_backup(tmp_path, table, row, is_lost, locked):
+    backed_up_accounts(tmp_path)
+    with LocalStorage(tmp_path / "repo") as storage:
+        chain = open_chain(storage)
+        (info,) = chain.tables(TableFilter.parse([f"mysql.{table}"]))
+    keys = [tuple(row_key(info.id, number(each)) for each in (row, row + 1))]
+    damage = (keys, []) if is_lost else ([], keys)
+    make_partial(tmp_path / "repo", chain.backups[-1], tmp_path / "repo" / "partial", *damage)
+    if is_lost:
+        refused = export(tmp_path, "partial", "--accounts", "*")
+        assert (refused.code, "--allow-gaps" in refused.stderr) == (2, True)
+    done = export(tmp_path, "partial", "--accounts", "*", *["--allow-gaps"] * is_lost)
+    assert done.code == 8, done.stderr
+    assert {name for name, sql in created(tmp_path).items() if "ACCOUNT LOCK" in sql} == locked
+    assert load(tmp_path, {})[0].returncode == 8
 
 
 def test_a_pattern_without_an_account_does_not_succeed(tmp_path):

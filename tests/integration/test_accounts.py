@@ -140,11 +140,17 @@ def shown(sql):
     for name in sql.rows("SELECT user, host FROM mysql.user WHERE user <> 'root'"):
         account = AccountName(*name)
         ((created,),) = sql.rows(f"SHOW CREATE USER {account}")
-        # Old releases neither quote nor sort columns, and keep a name's case as it was typed.
-        grants = (each.lower() for (each,) in sql.rows(f"SHOW GRANTS FOR {account}"))
-        words = sorted(sorted(re.split(r"[ ,()]+", each.replace("`", ""))) for each in grants)
+        edges = (
+            "SELECT from_user, from_host FROM mysql.role_edges WHERE (to_user, to_host) = (%s, %s)"
+        )
+        roles = sorted(sql.rows(edges, *name))
+        grants = [each.lower() for (each,) in sql.rows(f"SHOW GRANTS FOR {account}")]
+        if "@" in str(roles):  # Old releases cut such a role's name.
+            grants = [each for each in grants if not each.startswith("grant '")]
+        # They neither quote nor sort columns, and keep a grant for each spelling of a name.
+        words = {tuple(sorted(re.split(r"[ ,()]+", each.replace("`", "")))) for each in grants}
         defaults = "SELECT default_role_user FROM mysql.default_roles WHERE user = %s AND host = %s"
-        found[name] = created, words, sorted(sql.rows(defaults, *name))
+        found[name] = created, words, roles, sorted(sql.rows(defaults, *name))
     return found
 
 
@@ -304,7 +310,8 @@ def test_one_account_comes_back_and_others_are_reset_only_on_request(sources, tm
 
         for each in ("shop_old", "shopxold"):
             sql.rows(f"CREATE DATABASE {each}")
-        assert restore(tidb, source, *own, "--replace", "--rename", "shop=shop_old").code == 0
+        done = restore(tidb, source, *own, "--replace", "--rename", "shop=shop_old")
+        assert (done.code, done.stderr) == (0, "")
         with SqlClient(SqlServer.at(tidb.address, "app", "secret")) as session:
             visible = {name for (name,) in session.rows("SHOW DATABASES LIKE 'shop%'")}
         assert visible == {"shop_old"}

@@ -296,7 +296,9 @@ def _members(grants: Iterable[Grant]) -> str:
 
 def _revoke(name: AccountName, grants: Sequence[Grant]) -> Step:
     first = grants[0]
-    sql = f"REVOKE {_listed(grants)} ON {_object(first)} FROM {name}"
+    # TiDB 6.5 ignores the rest of a list of columns once one of them has no privilege left.
+    privileges = ", ".join(_listed([each]) for each in grants)
+    sql = f"REVOKE {privileges} ON {_object(first)} FROM {name}"
     if not first.table:
         return Step("REVOKE", sql)
     table = f"db = {string_literal(first.database)} AND table_name = {string_literal(first.table)}"

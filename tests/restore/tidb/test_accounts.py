@@ -34,6 +34,12 @@ def restore(repo, live, *options, env=None):
     return done
 
 
+def share(sql, live, tidb):
+    """Let `live` answer the statements about accounts, and `tidb` those about tables."""
+    own = r"SHOW COLUMNS|SELECT CAST|SELECT CURRENT_USER\(\), USER|\w+ USER |GRANT "
+    sql.answer = lambda each: (live if re.match(own, each) else tidb).answer(each)
+
+
 def statuses(done):
     return {each["name"].split("'")[1]: each["status"] for each in done.document["accounts"]}
 
@@ -132,8 +138,7 @@ def test_no_wildcard_creates_an_account_that_takes_over_the_login(tmp_path):
 def test_accounts_follow_the_tables(repo, tmp_path, errors, code):
     live, made = LiveAccounts(ONLY_ROOT, SAMPLE, errors), Made(repo, [table_info(1, "t")])
     with in_use(made, tmp_path) as (cluster, tidb, sql):
-        own = r"(SHOW COLUMNS|SELECT CAST)|SELECT CURRENT_USER\(\), USER|\w+ USER |GRANT "
-        sql.answer = lambda each: (live if re.match(own, each) else tidb).answer(each)
+        share(sql, live, tidb)
         options = "--filter", "*.*", "--accounts", "app", "--json"
         done = restore_tables(made, cluster, sql, *options)
     assert done.code == code, done.stderr
@@ -166,3 +171,16 @@ def test_accounts_as_of_a_log():
     backups, live = real_backups(), LiveAccounts({"user": [user("other")]}, login="other@%")
     options = "--log", backups / "log", "--accounts", "root", "--dry-run", "--json"
     assert statuses(restore(backups / "full", live, *options)) == {"root": "created"}
+
+
+@pytest.mark.parametrize("has_log", [False, True])
+def test_a_table_and_accounts_come_from_one_backup_of_br(tmp_path, has_log):
+    backups, live = real_backups(), LiveAccounts({"user": [user("other")]}, login="other@%")
+    made, log = Made(backups / "full", []), ("--log", backups / "log") * has_log
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        share(sql, live, tidb)
+        options = "--filter", "shop.products", "--accounts", "root", "--dry-run", "--json"
+        done = restore_tables(made, cluster, sql, *options, *log)
+    assert done.code == 0, done.stderr
+    assert [each["name"] for each in done.document["tables"]] == ["shop.products"]
+    assert statuses(done) == {"root": "created"}
