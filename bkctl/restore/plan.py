@@ -20,6 +20,7 @@ from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
 from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.latest import later_clusters
 from bkctl.repository.catalog.listing import read_catalog_for
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
 from bkctl.repository.catalog.restore_checks import gap_refusal, partial_refusal
@@ -98,6 +99,7 @@ class RestorePlan(Struct, frozen=True):
     - `loaded`, `repairs`: the chain as it is read, and what replaces its damaged files.
     - `schemas`: the same chain, without TiDB's meta keys if backupmeta has better schemas.
     - `gate`: the gate that has admitted the chain.
+    - `successors`: the IDs of the clusters that have followed the backup's in the repository.
     """
 
     chain: tuple[BackupSummary, ...]
@@ -117,6 +119,7 @@ class RestorePlan(Struct, frozen=True):
     losses: ChainDamage = ChainDamage()
     repairs: Repairs | None = None
     gate: ReadGate = field(default_factory=ReadGate)
+    successors: frozenset[int] = frozenset()
 
     @property
     def listed_damage(self) -> ChainDamage:
@@ -257,6 +260,7 @@ def make_restore_plan(
         losses=chain_damage(loaded, unreadable),
         repairs=None if salvage is None else salvage.repairs,
         gate=request.backup.gate,
+        successors=later_clusters(catalog.backups, chain[-1].facts.cluster_id),
     )
 
 

@@ -71,6 +71,13 @@ def replaced_clusters(
     }
 
 
+def later_clusters(backups: Iterable[BackupSummary], cluster_id: int | None) -> frozenset[int]:
+    """Return the IDs of the clusters that were first backed up after the last backup of one."""
+    times = dict(_cluster_times(backups))
+    last = times[cluster_id][1] if cluster_id is not None and cluster_id in times else 0
+    return frozenset(other for other, (first, _) in times.items() if first > last)
+
+
 def rotated_series(backups: Iterable[BackupSummary]) -> set[tuple[int | None, str]]:
     """Return (cluster ID, ID of the series) for the series that have moved on to another key.
 

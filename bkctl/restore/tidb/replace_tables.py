@@ -59,8 +59,13 @@ class Replacer:
         tables: NewTables,
         progress: Progress,
         source_cluster: int | None,
+        successors: Collection[int],
     ) -> None:
-        """Find the old tables. `source_cluster` is the ID of the backup's cluster, if known."""
+        """Find the old tables.
+
+        `source_cluster` is the ID of the backup's cluster, if known, and `successors` are those of
+        the clusters that have followed it in the repository.
+        """
         self._request, self._pd, self._sql, self._tables = request, pd, sql, tables
         self._stamp, self._names = progress.stamp % STAMPS, [e.new_name for e in tables.chosen]
         self._records: Mapping[TableName, TableProgress] = dict(
@@ -76,25 +81,39 @@ class Replacer:
             is_own = tables.has(each) and tables.temporary_name(each) == name
             if folded(name) in live.infos and not is_own:
                 tables.replaced[name] = live.definition(name)
-        for old in self._old_tables(live):
+        old_tables = self._old_tables(live)
+        for old in old_tables:
             if old.former in tables.published and old.named_id == self._records[old.former].old_id:
                 tables.replaced[old.former] = live.definition(old.name)
-        self.why_kept = self._why_live(source_cluster)
+        self.why_kept = self._why_live(source_cluster, successors)
+        # A renamed table has lost the version by which the interrupted run has recognized it.
+        if any(e.is_kept and e.id == self._records[e.former].old_id for e in old_tables):
+            self.keep_because("the interrupted run has kept its old tables")
         self._is_live = bool(self.why_kept)
         self._waiting = [each for each in tables.unpublished if each.new_name in tables.replaced]
 
-    def _why_live(self, source_cluster: int | None) -> str:
+    def _why_live(self, source_cluster: int | None, successors: Collection[int]) -> str:
         """Return why the old tables may have writes that no backup has, or ""."""
         if self._pd.cluster_id == source_cluster:
             return "this is the backup's own cluster"
         if not source_cluster:
             return "the backup does not say which cluster it is of"
-        # A cluster that `restore --pd` has rebuilt has another ID, but the very same definitions.
-        for each in self._tables.chosen:
-            info = self._live.infos.get(folded(each.old_name))
-            if info and (info.id, info.document.get("update_timestamp")) == each.version:
-                return "this cluster was made from the backup's cluster"
-        return ""
+        if self._pd.cluster_id in successors:
+            return "this cluster has followed the backup's cluster in the repository"
+        return "this cluster was made from the backup's cluster" * self._has_originals()
+
+    def _has_originals(self) -> bool:
+        """Return whether a table to be replaced has come from the source with `restore --pd`.
+
+        An equal ID can be a coincidence, and a sequence keeps its version through every refresh.
+        """
+        tables, infos = self._tables, self._live.infos
+        old = ((tables.replaced.get(e.new_name), e) for e in tables.chosen if e.has_rows)
+        found = ((infos.get(folded(each.old_name)), each) for each in tables.chosen)
+        return any(table and table.id == each.table.id for table, each in old) and any(
+            info and (info.id, info.document.get("update_timestamp")) == each.version
+            for info, each in found
+        )
 
     def keep_because(self, reason: str) -> None:
         """Keep the old tables, because the new ones are in doubt."""

@@ -266,7 +266,9 @@ class _TableRestore:
     def _plan_replacement(self) -> None:
         tables, progress = self._tables, self._progress
         source = self._source.reader.newest[1].cluster_id or self._plan.chain[-1].facts.cluster_id
-        self._replacer = Replacer(self._request, self._pd, self._sql, tables, progress, source)
+        self._replacer = Replacer(
+            self._request, self._pd, self._sql, tables, progress, source, self._plan.successors
+        )
         self._keep_old_if_in_doubt(self._replacer)
         self._replacer.check()
         check_grants(self._sql, tables, lambda message: None, self._replacer.live_children())
