@@ -26,7 +26,7 @@ from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
 from bkctl.tidb.schema.meta_reader import Document, Needed, SchemaReader
 from bkctl.tidb.schema.sequences import restart_statements
-from bkctl.tidb.schema.table_info import Table, read_model
+from bkctl.tidb.schema.table_info import ForeignKey, Table, read_model
 from bkctl.user_data import private
 from bkctl.verdict.notice import Message, Notify, routine
 
@@ -53,8 +53,9 @@ class NewTables:
     `left_out` has the reason for each table that is not restored. `notes` lists how TiDB made each
     table differ from its chosen definition. `published` has the tables and views that an earlier
     run gave their final names, and `in_place` those that are loaded under their final names.
-    `replaced` has the definitions of the cluster's tables that --replace replaces. All are keyed by
-    the table's new name. `left_sql` collects statements for the user to run.
+    `replaced` has the definitions of the cluster's tables that --replace replaces, and
+    `pending_keys` the foreign keys to live tables that an interrupted swap has yet to give a copy.
+    All are keyed by the table's new name. `left_sql` collects statements for the user to run.
     """
 
     def __init__(self, sql: SqlClient, chosen: Sequence[ChosenTable], stamp: int) -> None:
@@ -75,6 +76,7 @@ class NewTables:
         self.published: dict[TableName, Table] = {}
         self.in_place: set[TableName] = set()
         self.replaced: dict[TableName, Table] = {}
+        self.pending_keys: dict[TableName, list[ForeignKey]] = {}
         self.left_sql: list[LeftSql] = []
 
     @property

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.create_tables import NewTables, folded
-from bkctl.restore.tidb.references import plan_own_keys
+from bkctl.restore.tidb.references import former_keys, plan_own_keys
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Name, Table
@@ -28,7 +28,8 @@ def publish(
 
     An earlier run's work is skipped. Foreign keys are added after the last RENAME, so that they
     are independent of how the tables are divided into statements. Return a message for each
-    foreign key that the source enforced, and that this TiDB rejects or ignores.
+    foreign key that the source enforced, and that this TiDB rejects or ignores, and for each that a
+    replaced table enforced, and that is left out.
     """
     named = tables.in_place | tables.published.keys()
     waiting = [each for each in checked if each.new_name not in named]
@@ -113,11 +114,12 @@ def _add_foreign_keys(
         each, key, what = own.table, own.reference.key, own.reference.describe()
         statement = add_foreign_key(key, quoted(*each.new_name), quoted(*own.reference.parent))
         if folded(own.reference.parent) not in existing:
-            yield each, f"{what} is left out: the referenced table does not exist", False
+            why = "the referenced table does not exist"
+            yield each, f"{what} is left out: {why}", bool(former_keys(tables, each, key))
         elif own.left_out:
             when = f"{what} is left out: {own.left_out}; to enforce it, run:"
             _defer(tables, when, statement)
-            yield each, f"{when} {private(statement)}", False
+            yield each, f"{when} {private(statement)}", bool(former_keys(tables, each, key))
         else:
             try:
                 if not has_key(tables.published.get(each.new_name), key):

@@ -111,12 +111,22 @@ def plan_own_keys(tables: NewTables, *, will_enforce: bool) -> list[OwnKey]:
 
 def _former_parent(tables: NewTables, each: ChosenTable, key: ForeignKey) -> TableName | None:
     """Return the parent that the same enforced key has in the table which a copy replaces."""
-    old = tables.replaced.get(each.new_name) if each.is_copy else None
-    for own in old.foreign_keys if old else ():
-        is_same = (own.name, own.cols, own.ref_cols) == (key.name, key.cols, key.ref_cols)
-        if is_same and own.is_enforced and not REPLACED_SUFFIX.search(own.table.text):
+    for own in former_keys(tables, each, key) if each.is_copy else ():
+        if not REPLACED_SUFFIX.search(own.table.text):
             return own.database.text, own.table.text
     return None
+
+
+def former_keys(tables: NewTables, each: ChosenTable, key: ForeignKey) -> list[ForeignKey]:
+    """Return the enforced keys of a replaced table that stand for the backup's `key`."""
+    old = tables.replaced.get(each.new_name)
+    found = (
+        own
+        for own in (*(old.foreign_keys if old else ()), *tables.pending_keys.get(each.new_name, ()))
+        if own.is_enforced and (own.cols, own.ref_cols) == (key.cols, key.ref_cols)
+        if own.name.folded == key.name.folded or own.table.folded == key.table.folded
+    )
+    return sorted(found, key=lambda own: own.name.folded != key.name.folded)
 
 
 def find_live_children(pd: PdClient, restored: Sequence[ChosenTable]) -> list[Reference]:

@@ -37,7 +37,7 @@ from bkctl.restore.tidb.swap_order import connected, swap_statement
 from bkctl.restore.tidb.ttl import set_ttl
 from bkctl.tidb.rewrite.rename_rules import TableName, renaming, shown_name
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
-from bkctl.tidb.schema.table_info import NOT_NULL, Table
+from bkctl.tidb.schema.table_info import NOT_NULL, ForeignKey, Table
 from bkctl.user_data import private
 from bkctl.verdict.notice import Notify, routine
 
@@ -82,7 +82,10 @@ class Replacer:
             if folded(name) in live.infos and not is_own:
                 tables.replaced[name] = live.definition(name)
         old_tables = self._old_tables(live)
+        copies = {each.new_name for each in tables.remaining if each.is_copy}
         for old in old_tables:
+            if old.former in copies and (keys := _keys_to_live(live.definition(old.name))):
+                tables.pending_keys.setdefault(old.former, []).extend(keys)
             if old.former in tables.published and old.named_id == self._records[old.former].old_id:
                 tables.replaced[old.former] = live.definition(old.name)
         self.why_kept = self._why_live(source_cluster, successors)
@@ -372,11 +375,15 @@ class Replacer:
             self._repairs.append(LeftSql(Phase.REPAIR, tuple(statements), when, is_deferred=True))
 
     def _retire(self, *, is_last: bool) -> None:
-        """Drop the old tables, or detach those that stay. This run's wait until it `is_last`."""
+        """Drop the old tables, or detach those that stay.
+
+        This run's wait until it `is_last`, and so do those that are the only record of a key.
+        """
         live, self._kept = LiveTables(self._pd), []
         used = {folded(each.parent) for each in live.references if not is_set_aside(each.child)}
         for old in self._old_tables(live):
-            if not is_last and old.named_id == self._records[old.former].old_id:
+            is_own = old.named_id == self._records[old.former].old_id
+            if not is_last and (is_own or old.former in self._tables.pending_keys):
                 continue
             if old.is_kept or old.id != old.named_id or folded(old.name) in used:
                 self._kept.append(old)
@@ -386,9 +393,8 @@ class Replacer:
 
     def _detach(self, name: TableName, table: Table) -> None:
         """Keep a kept table's rows from changing, and from blocking the application's deletes."""
-        for key in table.foreign_keys:
-            if not is_set_aside((key.database.text, key.table.text)):
-                self._sql.rows(drop_foreign_key(name, key.name))
+        for key in _keys_to_live(table):
+            self._sql.rows(drop_foreign_key(name, key.name))
         if table.ttl is not None and table.ttl.enable:
             self._sql.rows(set_ttl(quoted(*name), is_on=False))
 
@@ -456,6 +462,10 @@ class Replacer:
 def _drop_statement(names: Sequence[TableName]) -> str:
     """Return one statement for all tables, which the foreign keys among them do not stop."""
     return private(f"DROP TABLE {', '.join(quoted(*name) for name in names)}") if names else ""
+
+
+def _keys_to_live(table: Table) -> list[ForeignKey]:
+    return [e for e in table.foreign_keys if not is_set_aside((e.database.text, e.table.text))]
 
 
 def _differs(view: Table, other: Table) -> bool:
