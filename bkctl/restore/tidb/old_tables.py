@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Iterator
-from functools import cached_property
+from functools import cache, cached_property
 
 from msgspec import Struct
 
@@ -33,9 +33,12 @@ def name_aside(name: TableName, table_id: int, *, is_kept: bool) -> TableName:
     database, table = name
     suffix = f"_{'replaced' if is_kept else 'dropping'}_{table_id}"
     if len(table + suffix) > MAX_NAME:
-        start = table[: MAX_NAME - len(suffix) - _HASH_LENGTH]
-        table = f"{start}_{zlib.crc32(table.lower().encode()):08x}"
+        table = table[: MAX_NAME - len(suffix) - _HASH_LENGTH] + _hash(table)
     return database, table + suffix
+
+
+def _hash(table: str) -> str:
+    return f"_{zlib.crc32(table.lower().encode()):08x}"
 
 
 class OldTable(Struct, frozen=True):
@@ -72,25 +75,33 @@ class LiveTables:
     def old_tables(self, names: Iterable[TableName]) -> Iterator[OldTable]:
         """Yield the tables that have the names which a swap gives to the tables `names`."""
         own = {folded(name): name for name in names}
+        by_hash: dict[TableName, list[TableName]] = {}
+        for name in own:
+            by_hash.setdefault((name[0], _hash(name[1])), []).append(name)
         for key, info in self.infos.items():
             if key not in own and (match := REPLACED_SUFFIX.search(info.name)):
                 named_id, is_kept = int(match[2]), match[1] == "replaced"
                 stem = key[0], key[1][: match.start()]
-                is_long = len(info.name) == MAX_NAME
-                for name in own if is_long else own.keys() & {stem}:
+                shortened = by_hash.get((stem[0], stem[1][-_HASH_LENGTH:]), ())
+                for name in own.keys() & {stem, *shortened}:
                     if folded(name_aside(name, named_id, is_kept=is_kept)) == key:
                         yield OldTable(name_of(info), own[name], info.id, named_id, is_kept)
 
     def unfinished(self, names: Iterable[TableName]) -> Iterator[tuple[TableName, int]]:
         """Yield the temporary tables of any restore of `names`, each with its run's stamp."""
         own = set(map(folded, names))
+
+        @cache
+        def by_start(length: int) -> dict[TableName, TableName]:
+            return {(name[0], name[1][:length]): name for name in own}
+
         for key, info in self.infos.items():
             if key not in own and (match := TEMPORARY_SUFFIX.search(info.name)) and not match[1]:
                 stamp, number = match[0].split("_")[2:]
                 run = int(stamp, 16), int(number)
-                is_long = len(info.name) == MAX_NAME
-                stems = own if is_long else own & {(key[0], key[1][: match.start()])}
-                if any(name_while_loading(name, *run) == key for name in stems):
+                stem = key[0], key[1][: match.start()]
+                name = stem if stem in own else by_start(match.start()).get(stem)
+                if name and name_while_loading(name, *run) == key:
                     yield name_of(info), run[0]
 
 

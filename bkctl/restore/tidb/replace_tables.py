@@ -353,7 +353,8 @@ class Replacer:
                 live, changed = LiveTables(self._pd), set()
             child = live.definition(key.child)
             if key.key in child.foreign_keys:
-                changed.add(key.child)
+                if is_stand_in(key.key):
+                    changed.add(key.child)
                 self._moved[key.child] = None
                 self._move(key, list(moving_statements(key.child, child, key.key, parent)))
 
