@@ -80,6 +80,7 @@ class TableCompleter:
         self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
         self._is_replicated = is_replicated
         self.changed: list[str] = []
+        self._omitted: list[LeftSql] = []
         self.check_seconds = 0.0
         self.counters: dict[TableName, Table] = {}
 
@@ -98,6 +99,7 @@ class TableCompleter:
         `children` are the foreign keys by which live tables refer to it.
         """
         is_checked, known = record.stage >= Stage.CHECKED and not record.findings, len(self.changed)
+        self._omitted, record.omitted = [], ()
         try:
             if not is_checked:
                 with self._sql.in_zone(self._zone_of_rebuild(each, record)):
@@ -106,6 +108,7 @@ class TableCompleter:
                 return problem
             with self._checkpoint.changing():
                 record.findings = tuple(map(unmarked, self.changed[known:]))
+                record.omitted = tuple(self._omitted)
                 if self._checks_indexes and not record.findings:
                     record.stage = Stage.CHECKED
                 record.keep_notes(self._tables.notes[each.new_name])
@@ -174,7 +177,7 @@ class TableCompleter:
                 must_stay = not table.is_clustered and self._is_replicated(each)
                 if e.code != _DUPLICATE_ENTRY or must_stay:
                     raise
-                self._weaken(each, index, present.keys())
+                record.repairs += (self._weaken(each, index, present.keys()),)
                 is_exact = False
         self._run(cleanup)
         # Otherwise another index may take the place of the primary key, and must stay visible.
@@ -182,8 +185,8 @@ class TableCompleter:
             self._run(rebuild.after)
         return is_exact
 
-    def _weaken(self, each: ChosenTable, index: Index, present: Collection[str]) -> None:
-        """Replace a unique index by an ordinary one, and note how to get it back.
+    def _weaken(self, each: ChosenTable, index: Index, present: Collection[str]) -> LeftSql:
+        """Replace a unique index by an ordinary one, and note and return how to get it back.
 
         `present` has the names of the table's indexes before the rebuild.
         """
@@ -207,7 +210,7 @@ class TableCompleter:
         self._tables.notes[each.new_name].append(note)
         when = "List the conflicting rows, remove the outdated ones, and then run the rest:"
         own_sql = repair.duplicates_query(table, final, index), *statements
-        self._tables.left_sql.append(LeftSql(Phase.REPAIR, own_sql, when, is_deferred=True))
+        return LeftSql(Phase.REPAIR, own_sql, when, is_deferred=True)
 
     def _problem_with(self, each: ChosenTable, rows: int, *, is_checked: bool) -> str:
         """Check that a table has `rows` rows; run ADMIN CHECK TABLE too, unless it `is_checked`.
@@ -251,9 +254,7 @@ class TableCompleter:
                 f"{e}. Then run: {private(statement)}"
             )
             when = "When the cluster's limits allow it, run:"
-            self._tables.left_sql.append(
-                LeftSql(Phase.REPAIR, (statement,), when, is_deferred=True)
-            )
+            self._omitted.append(LeftSql(Phase.REPAIR, (statement,), when, is_deferred=True))
 
     def _check_in_zone(self, each: ChosenTable) -> None:
         """Check a table in the server's time zone if its index entries can depend on that.

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
 from bkctl.restore.into_log.record import RecordId
+from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.tidb.entry_targets import TargetSums
 from bkctl.restore.tidb.load import slice_starts
 from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
@@ -66,6 +67,8 @@ class TableProgress(Struct, omit_defaults=True):
     - `log_task`: the `id` of the log backup task whose storage gets its ingested files, or "".
     - `is_in_log`: whether a finished record in that storage lists them.
     - `old_id`: the ID of the cluster's table that it replaces, or 0.
+    - `repairs`: the SQL that makes its indexes unique again.
+    - `omitted`: the SQL of the checks and statistics that its last completion has left out.
     """
 
     stage: Stage = Stage.NEW
@@ -88,6 +91,8 @@ class TableProgress(Struct, omit_defaults=True):
     is_in_log: bool = False
     findings: tuple[str, ...] = ()
     old_id: int = 0
+    repairs: tuple[LeftSql, ...] = ()
+    omitted: tuple[LeftSql, ...] = ()
 
     def keep_notes(self, notes: Iterable[Message]) -> None:
         """Record a table's notes for a later run, without the marks of user data."""

@@ -64,6 +64,7 @@ from bkctl.restore.tidb.progress import (
     Stage,
     TableProgress,
     definition_digest,
+    json_digest,
     restore_digest,
 )
 from bkctl.restore.tidb.publish_tables import describe_lost_checks, publish
@@ -798,12 +799,20 @@ class _TableRestore:
             pairs_read=self._pairs_read,
             statements=tuple(map(private, self._statements)),
             notes=tuple(self._notes),
-            run_id=self._checkpoint.name,
+            run_id=self._refresh_id() if self._replacer else self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),
             left_sql=() if self._is_dry_run else self._left_sql(tables),
             replacement=self._replacer
             and self._replacer.result(self._problems, is_dry_run=self._is_dry_run),
         )
+
+    def _refresh_id(self) -> str:
+        """Return a name that is the same whenever a command replaces these tables again."""
+        wanted, renames = self._request.into.what.tables, self._request.renames
+        databases = sorted({each.new_name[0] for each in self._source.chosen})
+        rules = sorted(renames.databases.items()), sorted(renames.tables.items())
+        selection = wanted and (wanted.texts, wanted.partitions)
+        return f"replace-{json_digest((self._pd.cluster_id, databases, selection, rules))}"
 
     def _left_sql(self, results: list[RestoredTable]) -> tuple[LeftSql, ...]:
         """Return all statements that the restore leaves to the user."""
@@ -813,5 +822,6 @@ class _TableRestore:
             LeftSql(Phase.ROWS, tuple(self._statements), put_back),
             LeftSql(Phase.TTL, tuple(each.enable_ttl for each in results if each.enable_ttl)),
             *SettingsSql(self._source.settings, done, self._store_list).parts(),
+            *dict.fromkeys(e for own in self._records.values() for e in own.repairs + own.omitted),
             *self._tables.left_sql,
         )

@@ -105,7 +105,7 @@ def set_statistics(
             tables.notes[one.chosen.new_name].append(note if one.failure else routine(note))
             if one.failure or not one.copy.done or one.lacks_statistics:
                 statement = f"ANALYZE TABLE {quoted(*one.chosen.new_name)}"
-                tables.left_sql.append(LeftSql(Phase.STATISTICS, (statement,)))
+                finished[table_name][1].omitted += (LeftSql(Phase.STATISTICS, (statement,)),)
 
 
 def _describe(table: _Unanalyzed, why: str) -> str:
