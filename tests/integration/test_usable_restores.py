@@ -139,7 +139,7 @@ class Restored:
 
     def turn_ttl_on(self, name):
         """Run the saved statement for one table, and wait until TiDB deletes its expired rows."""
-        saved = Path(re.search(r"/\S*enable-ttl\S*\.sql", self.done.stdout)[0]).read_text()
+        saved = Path(re.search(r"/\S*after-restore\S*\.sql", self.done.stdout)[0]).read_text()
         statements = [line for line in saved.splitlines() if "TTL_ENABLE" in line]
         assert sorted(re.search(r"`\.`(\w+)`", each)[1] for each in statements) == _EXPIRING
         (statement,) = (each for each in statements if name in each)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,9 +20,10 @@ if TYPE_CHECKING:
 
 
 class SqlFiles(Struct, frozen=True):
-    """The file with `all` statements, and the one that only turns `ttl` on; None if there is none.
+    """The file with `all` statements, and the one that turns `ttl` on; None if there is none.
 
-    TTL deletes rows, so a user may want to turn it on later, or a script to run nothing else.
+    A script that runs the JSON's `ttl_file` must run nothing else, such as an INSERT a second time.
+    So only with --json is that a file of its own.
     """
 
     all: Path | None = None
@@ -32,22 +34,24 @@ class SqlFiles(Struct, frozen=True):
         return {"sql_file": self.all and str(self.all)}
 
     def print(self, page: Page) -> None:
-        """Name the file with all statements, unless the lines on TTL have done so."""
-        if self.all != self.ttl:
+        """Name the file with all statements."""
+        if self.all:
             page.line(f"All SQL that is left to you is in this file. Review and run: {self.all}")
 
 
-def save_sql(parts: Sequence[LeftSql], run_id: str) -> SqlFiles:
-    """Save the statements, or show them in a warning if that fails.
+def save_sql(parts: Sequence[LeftSql], run_id: str, *, as_json: bool = False) -> SqlFiles:
+    """Save the statements in place of an earlier run's, or show them in a warning if that fails.
 
     With --warnings-only, which drops the summary, a warning says that TTL is off.
     """
     from bkctl.restore.left_sql import Phase, script_lines, write_script
 
     def save(name: str, own: Sequence[LeftSql]) -> Path | None:
-        if not own:
-            return None
         path = state_directory() / f"{name}-{run_id}.sql"
+        if not own:
+            with suppress(OSError):  # Usually there is none, and the folder may be read-only.
+                path.unlink()
+            return None
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
         replace_file(path, write_script(own).encode(), 0o600)
         return path
@@ -55,8 +59,9 @@ def save_sql(parts: Sequence[LeftSql], run_id: str) -> SqlFiles:
     parts = [each for each in parts if each.statements]
     ttl = [each for each in parts if each.phase is Phase.TTL]
     try:
-        ttl_file = save("enable-ttl", ttl)
-        files = SqlFiles(ttl_file if ttl == parts else save("after-restore", parts), ttl_file)
+        file = save("after-restore", parts)
+        only_ttl = save("enable-ttl", ttl if as_json and ttl != parts else ())
+        files = SqlFiles(file, only_ttl or file if ttl else None)
     except OSError as e:
         # The message is one line, in which a comment would hide the rest.
         sql = " ".join(line for line in script_lines(parts) if not line.startswith("--"))
@@ -69,7 +74,7 @@ def save_sql(parts: Sequence[LeftSql], run_id: str) -> SqlFiles:
     if ttl and quiet.shows_warnings():
         log.warning(
             "settings",
-            "TTL is off in restored tables. When TTL jobs may delete expired rows again, run: "
-            f"{ttl_file}",
+            "TTL is off in restored tables. When TTL jobs may delete expired rows again, review "
+            f"and run: {files.ttl}",
         )
     return files

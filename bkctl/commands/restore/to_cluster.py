@@ -204,7 +204,7 @@ def into_cluster(
     )
     left = [*damage_report.left_sql(result.repair)]
     left += (part for each in (settings.settings if settings else ()) for part in each.left_sql())
-    files = SqlFiles() if dry_run else save_sql(left, result.run_id)
+    files = SqlFiles() if dry_run else save_sql(left, result.run_id, as_json=as_json)
     document |= files.fields()
     document["settings"] = (
         restore_settings.build_document(settings, files.ttl) if settings else None

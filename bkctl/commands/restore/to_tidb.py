@@ -17,7 +17,7 @@ from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
 from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.replace_report import print_replacement, replacement_fields
-from bkctl.commands.restore.sql_file import save_sql
+from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
@@ -136,7 +136,7 @@ def into_tidb(
                 interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_gaps(what, result.plan)
-    files = save_sql(result.left_sql, result.run_id)
+    files = SqlFiles() if dry_run else save_sql(result.left_sql, result.run_id, as_json=as_json)
     document = _document(request, result, dry_run=dry_run)
     document |= files.fields() | {"ttl_file": files.ttl and str(files.ttl)}
     warn_of_skipped(result.plan.warnings)

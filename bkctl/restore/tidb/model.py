@@ -148,7 +148,8 @@ class TablesResult(Struct, frozen=True):
     `warnings` are about the cluster's log backup tasks and changefeeds. `orphans` has an entry for
     each foreign key between a restored table and a live one. `notes` are further warnings.
     `pairs_read` counts the pairs that were compared. `statements` put the rows of single
-    partitions back into the live tables. `run_id` identifies the cluster and the selection.
+    partitions back into the live tables. `run_id` identifies the cluster and the selection,
+    and with --replace is the same for every backup.
     `bypasses_subscriber` means that a log backup task or a changefeed lacks ingested rows.
     `left_sql` has all statements that the user has to run.
     """

@@ -53,7 +53,9 @@ def test_one_table_gets_only_its_own_settings(made, tmp_path):
         planned = restore(made, cluster, sql, *options, "--dry-run", "--json")
         done = restore(made, cluster, sql, *options)
     assert (planned.document["sql_file"], done.code) == (None, 0), done.stderr
-    text = Path(done.stdout.split()[-1]).read_text()
+    saved = Path(done.stdout.split()[-1])
+    text = saved.read_text()
+    assert [*saved.parent.glob(saved.name.replace("after-restore", "*"))] == [saved]
     assert "ALTER TABLE `shop`.`old` PLACEMENT POLICY=`five`;" in text
     assert "SELECT /*+ use_index(`old` `k`)*/ `old`.`v` FROM `shop`.`old` WHERE" in text
     assert not [each for each in ("DATABASE", "RESOURCE", "s``sd", "orders") if each in text]
