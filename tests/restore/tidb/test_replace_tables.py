@@ -1,12 +1,14 @@
 """`restore --tidb --replace` swaps tables, and loses neither a foreign key nor a wrong table."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 
 from bkctl.clients.pd import PdClient
-from bkctl.restore.tidb import run_lease
-from bkctl.restore.tidb.old_tables import name_aside
+from bkctl.restore.tidb import old_tables, publish_tables, replace_tables, run_lease
+from bkctl.restore.tidb.create_tables import name_while_loading
+from bkctl.restore.tidb.old_tables import LiveTables, name_aside
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.placement import CLUSTER_ID
@@ -18,7 +20,7 @@ from tests.support.restore.swapping import SwappingTidb, foreign_key
 from tests.support.restore.tables import Made
 from tests.support.soak import some
 from tests.support.take_backup import backup
-from tests.tidb.made import MadeTidb, column, index, meta_key, sequence_info, value_key
+from tests.tidb.made import MadeTidb, column, index, meta_key, name_of, sequence_info, value_key
 from tests.tidb.stores import START_TS
 
 pytestmark = pytest.mark.usefixtures("at_once")
@@ -34,10 +36,10 @@ AUTO_INCREMENT = 512
 TTL = {"column": {"O": "v", "L": "v"}, "interval_expr": "1", "interval_time_unit": 5}
 
 
-def make(folder, cluster_id):
+def make(folder, cluster_id, start_ts=START_TS):
     """Back up two parents with a child, a sequence and a view, on two nights."""
     with TikvStore(folder / "store", cluster_id=cluster_id) as store:
-        tidb = MadeTidb(store, START_TS)
+        tidb = MadeTidb(store, start_ts)
         tidb.create_database("shop")
         keys = [foreign_key("to_a", "a_parent", on_delete=2), foreign_key("to_c", "c_parent")]
         columns = [column(1, "id", 515 | AUTO_INCREMENT, 8), column(2, "v")]
@@ -146,6 +148,143 @@ def test_a_cluster_that_was_rebuilt_from_the_source_keeps_its_old_tables(site, b
     site.tidb.add("c_parent", "c_parent", id=original["id"])
     planned = site.restore("monday", "--replace", "--dry-run")
     assert "made from the backup's cluster" in planned.document["replace"]["why_kept"]
+
+
+def test_a_resumed_swap_goes_on_keeping_the_old_tables(site, backups, monkeypatch):
+    monkeypatch.setattr(replace_tables, "_MOST_CONNECTED_BYTES", 1)
+    monkeypatch.setattr(publish_tables, "_MOST_RENAMED_BYTES", 1)
+    for model in backups["other"].models[:3]:
+        own = site.tidb.tables["shop", name := model["name"]["O"]]
+        site.tidb.answer(f"DROP TABLE `shop`.`{name}`")
+        site.tidb.add(name, name, id=model["id"], fk_info=own["fk_info"])
+    before = ids(site)
+    assert site.interrupt(STEPS["swap"], "monday", "--replace").code == 1
+    for name in TABLES:
+        site.tidb.alter(("shop", name), update_timestamp=1)
+    assert site.restore("monday", "--replace", "--resume").code == 0
+    assert {before[name] for name in TABLES} <= {*ids(site).values()}
+
+
+def test_a_sequence_from_the_source_keeps_no_table_that_was_refreshed(site, backups):
+    site.tidb.answer("DROP TABLE `shop`.`ids`")
+    site.tidb.add("ids", "ids", id=backups["other"].models[3]["id"])
+    before = ids(site)
+    assert site.restore("monday", "--replace").code == 0
+    assert_replaced(site, before)
+
+
+@pytest.mark.parametrize(("days", "is_kept"), [(1, True), (-1, False)])
+def test_the_successor_of_the_source_keeps_its_old_tables(site, tmp_path, days, is_kept):
+    """A staging cluster may share the repository, but the source has backups after its first."""
+    own = make(tmp_path / "own", CLUSTER_ID, START_TS + days * (86_400_000 << 18))
+    site.repository = shutil.copytree(site.repository, tmp_path / "shared")
+    with inline():
+        end_ts = START_TS + (days * 86_400_000 + 1 << 18)
+        backup(own.repository.parent / "store", site.repository, end_ts=end_ts, name="target")
+    planned = site.restore("monday", "--replace", "--dry-run")
+    assert bool(planned.document["replace"]["why_kept"]) == is_kept
+
+
+COPY = "--filter", "shop.b_child", "--rename", "shop.b_child=shop.copy", "--replace"
+
+
+def add_copy(site, *keys):
+    site.tidb._models["copy"] = site.tidb._models["b_child"] | {"name": name_of("copy")}
+    site.tidb.add("copy", "copy", fk_info=list(keys))
+
+
+@pytest.mark.parametrize("name", ["to_a", "other_name"])
+def test_a_renamed_child_keeps_its_live_parent_after_kills(site, name):
+    add_copy(site, foreign_key(name, "a_parent"))
+    assert site.interrupt(STEPS["swap"], "monday", *COPY).code == 1
+    assert site.interrupt(STEPS["load"], "tuesday", *COPY).code == 1
+    assert site.restore("tuesday", *COPY).code == 0
+    assert site.tidb.foreign_keys() == KEYS | {("copy", "to_a", "a_parent", True)}
+    assert ids(site).keys() == {*BACKED_UP, "live", "copy"}
+
+
+def test_a_key_that_the_replaced_table_enforced_is_not_lost_silently(site):
+    add_copy(site, foreign_key("to_a", "a_parent"))
+    done = site.restore("monday", *COPY, "--filter", "shop.a_parent")
+    assert (done.code, "'to_a' to shop.a_parent is left out" in done.stderr) == (8, True)
+
+
+def test_the_keys_of_a_child_are_moved_without_reading_all_schemas_for_each(site, monkeypatch):
+    reads, read = [], LiveTables.__init__
+    monkeypatch.setattr(LiveTables, "__init__", lambda *own: reads.append(1) or read(*own))
+    assert site.restore("monday", "--replace").code == 0
+    few, live = len(reads), site.tidb.tables["shop", "live"]
+    site.tidb.alter(("shop", "live"), fk_info=[*live["fk_info"], foreign_key("two", "a_parent")])
+    assert site.restore("tuesday", "--replace").code == 0
+    assert site.tidb.foreign_keys() == KEYS | {("live", "two", "a_parent", False)}
+    assert len(reads) == 2 * few
+
+
+def test_a_long_name_is_not_compared_with_all_others(site, monkeypatch):
+    names = [("shop", f"{number:02}{'x' * 60}") for number in range(20)]
+    for number, name in enumerate(names):
+        site.tidb.add(name_aside(name, 7, is_kept=True)[1], "c_parent")
+        site.tidb.add(name_while_loading(name, 1, number)[1], "c_parent")
+    calls = []
+    for own in name_aside, name_while_loading:
+        monkeypatch.setattr(
+            old_tables, own.__name__, lambda *a, own=own, **k: calls.append(1) or own(*a, **k)
+        )
+    with PdClient(site.cluster.pd_address) as pd:
+        live = LiveTables(pd)
+    assert sorted(each.former for each in live.old_tables(names)) == names
+    assert len([*live.unfinished(names)]) == len(names)
+    assert len(calls) <= 2 * len(names)
+
+
+def limit_statistics(site):
+    """Make TiDB reject ANALYZE, which the restore then leaves to the user."""
+    answer = site.tidb.answer
+
+    def limited(statement):
+        if statement.startswith("ANALYZE"):
+            raise SqlProblem(1105, "no memory")
+        return answer(statement)
+
+    site.sql.answer = site.tidb.answer = limited
+
+
+def test_each_refresh_replaces_the_saved_sql_of_the_last(site):
+    healthy = site.tidb.answer
+    limit_statistics(site)
+    (file,) = {site.restore(e, "--replace").document["sql_file"] for e in ("monday", "tuesday")}
+    other = site.restore("monday", "--replace", "--filter", "shop.b_child").document["sql_file"]
+    site.sql.answer = healthy
+    assert site.restore("monday", "--replace", "--dry-run").code == 0
+    assert "a_parent" in Path(file).read_text()
+    assert site.restore("monday", "--replace").document["sql_file"] is None
+    assert (Path(file).exists(), Path(other).exists()) == (False, True)
+
+
+@pytest.mark.parametrize(("step", "count"), [("swap", 3), ("own key", 3), ("load", 0)])
+def test_the_saved_sql_has_what_an_interrupted_run_has_left(site, step, count):
+    healthy = site.tidb.answer
+    limit_statistics(site)
+    assert site.interrupt(STEPS[step], "monday", "--replace").code == 1
+    if step == "load":
+        site.sql.answer = healthy
+    file = site.restore("monday", "--replace", "--resume").document["sql_file"]
+    assert (Path(file).read_text() if file else "").count("ANALYZE TABLE `shop`") == count
+
+
+def test_the_saved_sql_has_the_check_that_an_interrupted_run_has_left(site):
+    healthy = site.tidb.answer
+
+    def limited(statement):
+        if statement.startswith("ADMIN CHECK TABLE `shop`.`c_parent"):
+            raise SqlProblem(1317, "Query execution was interrupted")
+        return healthy(statement)
+
+    site.tidb.answer = limited
+    assert site.interrupt(STEPS["swap"], "monday", "--replace").code == 1
+    done = site.restore("monday", "--replace", "--resume")
+    saved = Path(done.document["sql_file"]).read_text()
+    assert (done.code, saved.count("-- ADMIN CHECK TABLE `shop`.`c_parent`;")) == (8, 1)
 
 
 STEPS = {
