@@ -24,7 +24,6 @@ from bkctl.tidb.accounts.statements import (
     SESSION,
     SHOWN_ERRORS,
     Step,
-    create_group,
     group_steps,
     login_steps,
     privilege_steps,
@@ -159,7 +158,8 @@ def _sections(selection: Selection) -> Iterator[str]:
         completion = [] if each.resource_group else steps[1:]
         yield _section(f"account {each.name}", [*privilege_steps(each), *completion])
     for group in selection.groups:
-        yield _section(f"resource group {string_literal(group.name.text)}", [create_group(group)])
+        step = Step("CREATE RESOURCE GROUP", group.create_statement())
+        yield _section(f"resource group {string_literal(group.name.text)}", [step])
     for each, steps in logins:
         completion = steps[1:] if each.resource_group else []
         check = [_LIMIT_CHECK] if each.login.max_connections else []

@@ -33,7 +33,7 @@ from bkctl.tidb.accounts.model import (
     Login,
 )
 from bkctl.tidb.schema.ddl import quoted, string_literal
-from bkctl.tidb.settings.resource_groups import QueryLimit, ResourceGroup
+from bkctl.tidb.settings.resource_groups import ResourceGroup
 
 SESSION = "SET sql_mode = 'NO_AUTO_CREATE_USER', time_zone = '+00:00', autocommit = 1"
 """The settings that all other statements need. String literals depend on the SQL mode."""
@@ -46,9 +46,6 @@ SHOWN_ERRORS = 1045, 1142, 1227, 1396, 1470, 1524, 1819, 1827, 3016, 3638
 _MISSING_OBJECT = 1049, 1054, 1105, 1146
 _NOT_GRANTED, _USED_BEFORE, _NO_GROUP = 3530, 3638, 8249
 _PRINTABLE_SECRET = re.compile(rb"[\w*=,. -]*")
-_PRIORITIES = {1: "LOW", 16: "HIGH"}
-_ACTIONS = {1: "DRYRUN", 2: "COOLDOWN", 3: "KILL", 4: "SWITCH_GROUP"}
-_WATCHES = {1: "EXACT", 2: "SIMILAR", 3: "PLAN"}
 
 
 class Step(Struct, frozen=True):
@@ -317,33 +314,5 @@ def group_steps(
         return []
     group = quoted(account.resource_group or "default")
     step = Step("RESOURCE GROUP", f"ALTER USER {account.name} RESOURCE GROUP {group}")
-    fallback = *(create_group(each).sql for each in groups), step.sql
+    fallback = *(each.create_statement() for each in groups), step.sql
     return [replace(step, errors=(_NO_GROUP,), fallback=fallback) if groups else step]
-
-
-def create_group(group: ResourceGroup) -> Step:
-    """Return the step that creates a resource group, and leaves an existing one as it is."""
-    options = [f"RU_PER_SEC = {group.ru_per_sec}"]
-    if group.priority in _PRIORITIES:
-        options.append(f"PRIORITY = {_PRIORITIES[group.priority]}")
-    if group.burst_limit < 0:
-        options.append("BURSTABLE")
-    if group.runaway is not None:
-        options.append(f"QUERY_LIMIT = ({', '.join(_query_limit(group.runaway))})")
-    sql = f"CREATE RESOURCE GROUP IF NOT EXISTS {quoted(group.name.text)} {' '.join(options)}"
-    return Step("CREATE RESOURCE GROUP", sql)
-
-
-def _query_limit(limit: QueryLimit) -> Iterator[str]:
-    """Yield the options of QUERY_LIMIT. An unknown code stays a number, which TiDB rejects."""
-    if limit.exec_elapsed_time_ms:
-        yield f"EXEC_ELAPSED = '{limit.exec_elapsed_time_ms}ms'"
-    if limit.processed_keys:
-        yield f"PROCESSED_KEYS = {limit.processed_keys}"
-    if limit.request_unit:
-        yield f"RU = {limit.request_unit}"
-    other = limit.switch_group_name and f"({quoted(limit.switch_group_name)})"
-    yield f"ACTION = {_ACTIONS.get(limit.action, limit.action)}{other}"
-    if limit.watch_type:
-        duration = f" DURATION = '{limit.watch_duration_ms}ms'" * (limit.watch_duration_ms > 0)
-        yield f"WATCH = {_WATCHES.get(limit.watch_type, limit.watch_type)}{duration}"
