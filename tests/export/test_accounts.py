@@ -1,5 +1,6 @@
 """`export --accounts` writes private SQL, which never gives an account less protection."""
 
+import re
 import subprocess
 
 import pytest
@@ -127,7 +128,7 @@ def load(folder, errors):
             if statement.startswith(start):
                 raise SqlProblem(code, f"rejected: {statement}")
         if "'ready'" in statement:
-            return [["ready", 1]]
+            return [["ready", 1, "root@%", "127.0.0.1"]]
         return [["stage ended"]] if "'stage '" in statement else []
 
     with SqlServer(answer) as server:
@@ -136,7 +137,8 @@ def load(folder, errors):
         command = "bash", folder / "out" / "load.sh", *client
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert HASH not in done.stdout + done.stderr
-    return done, [each for each in server.statements if "'%'" in each]
+    named = (e for e in server.statements if re.search("'@'|REPLACE INTO", e) and "ready" not in e)
+    return done, list(named)
 
 
 def test_the_script_skips_what_it_has_not_created_and_goes_on(tmp_path):
@@ -159,3 +161,16 @@ def test_the_script_skips_what_it_has_not_created_and_goes_on(tmp_path):
 
     done, run = load(tmp_path, {"SET sql_mode": 1231})
     assert (done.returncode, run) == (1, [])
+
+
+def test_the_script_creates_no_account_that_takes_over_its_login(tmp_path):
+    near = ["127.%", "127.0.0.0/255.0.0.0", "127.0.0.1", "localhost"]
+    far = ["%", "10.%", "127.0.0.11"]
+    users = [user("root", Host=each, Super_priv="Y") for each in near + far]
+    backed_up_accounts(tmp_path, {"user": [*users, user("rooted", Host="127.%")]})
+    assert export(tmp_path, "--accounts", "*").code == 0
+    done, run = load(tmp_path, {})
+    assert done.returncode == 8
+    assert re.findall(r"'root'@'(.*)' was left out", done.stderr) == near
+    assert re.findall(r"'root'@'(.*?)'", " ".join(run)) == far * 2
+    assert any("'rooted'" in each for each in run)

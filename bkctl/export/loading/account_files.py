@@ -10,6 +10,9 @@ client's line numbers which account has failed. It needs one session for each of
     fallback   the statements in comments, where the line before has failed with one of their errors
     reload     FLUSH PRIVILEGES
 
+An account that TiDB could choose for the script's next login is left out: it would have another
+password and no privileges yet, and so lock the user out.
+
 The client repeats a failed statement, and TiDB can quote it, so the script shows neither.
 """
 
@@ -58,10 +61,12 @@ file=$(dirname -- "${BASH_SOURCE[0]}")/@ACCOUNTS@
 is_partial=@PARTIAL@
 # One line for each error so far: STAGE LINE NUMBER TEXT.
 errors='none 0 0'
+# The script's own account, a tab, and the host from which it connects.
+login=
 
 # lines STAGE: prints the statements of a stage in their own lines of the file, or the report.
 lines() {
-  printf '%s\n' "$errors" | LC_ALL=C awk -v stage="$1" '
+  printf '%s\n' "$errors" | login=$login LC_ALL=C awk -v stage="$1" '
     function report(from, what,    text) {
       text = texts[from, FNR]
       if (is_create && !index(" @SHOWN@ ", " " codes[from, FNR] " ")) text = "TiDB rejects it"
@@ -69,6 +74,17 @@ lines() {
       else print label ": " what ": " text " (error " codes[from, FNR] ")"
     }
     function has(from) { return (from, FNR) in codes }
+    function may_take_login(    own, at, start, host) {
+      split(ENVIRON["login"], own, "\t")
+      at = match(own[1], /@[^@]*$/)
+      start = "account \047" substr(own[1], 1, at - 1) "\047@\047"
+      host = substr(label, length(start) + 1)
+      if (index(label, start) != 1 || host == substr(own[1], at + 1) "\047") return 0
+      if (host == "localhost\047" && own[2] ~ /^(127\.0\.0\.1|::1)$/) return 1
+      # A netmask is not checked, and a pattern only up to its first wildcard.
+      at = match(host "%", /[%_\\]/)
+      return index(host, "/") || substr(own[2] "\047", 1, at - 1) == substr(host, 1, at - 1)
+    }
     NR == FNR {
       key = $1 SUBSEP $2; codes[key] = $3; sub(/^[^ ]* [^ ]* [^ ]* ?/, ""); texts[key] = $0
       next
@@ -76,6 +92,8 @@ lines() {
     /^-- (account|resource group|all) / { label = substr($0, 4) }
     {
       is_create = /^CREATE USER /
+      is_own = is_create && may_take_login()
+      if (is_own) skipped[label]
       is_weak = is_create && has("create") && codes["create", FNR] == 1819
       if (is_create && (is_weak ? has("role") || has("alter") : has("create"))) skipped[label]
       is_fallback = /^-- on error / && ("rest", FNR - 1) in codes &&
@@ -84,7 +102,9 @@ lines() {
     stage == "report" {
       if (pending != "" && !is_fallback) print pending
       pending = ""
-      if (has("role")) report("role", "it was not created")
+      if (is_own) print label " was left out, because it could take over the login of this " \
+        "script; to create it, log in as another user"
+      else if (has("role")) report("role", "it was not created")
       else if (has("alter")) report("alter", "it was created only as a locked role")
       else if (has("create") && !is_weak) report("create", "it was not created")
       else if (has("fallback")) report("fallback", "line " FNR " has failed")
@@ -96,7 +116,7 @@ lines() {
       next
     }
     label == "" { print (/^--/ ? "" : $0); next }
-    stage == "create" && is_create { print; next }
+    stage == "create" && is_create && !is_own { print; next }
     stage == "role" && is_weak { print "CREATE ROLE " substr(label, 9) ";"; next }
     stage == "alter" && is_weak && !has("role") { print "ALTER" substr($0, 7); next }
     stage == "rest" && !is_create && !/^(--|FLUSH )/ && !(label in skipped) { print; next }
@@ -110,9 +130,12 @@ lines() {
 fail() { printf 'error: %s\n' "$1" >&2 && exit 1; }
 
 # An error in the settings must stop everything, so they are first tried without --force.
-answer=$({ lines settings && echo "SELECT 'ready', tidb_version() <> '';"; } |
-  "${client[@]}" --skip-force) && [[ $answer == *$'ready\t1'* ]] ||
+query="SELECT 'ready', tidb_version() <> '', REPLACE(CURRENT_USER(), '''', ''''''),
+  SUBSTRING_INDEX(USER(), '@', -1);"
+answer=$({ lines settings && echo "$query"; } | "${client[@]}" --skip-force) &&
+  [[ $answer == *$'ready\t1\t'* ]] ||
   fail 'nothing was loaded; check the client and its options, and that the server is TiDB'
+login=${answer#*$'ready\t1\t'}
 
 for stage in create role alter rest fallback reload; do
   answer=$({ lines $stage && echo "SELECT CONCAT('stage ', 'ended');"; } |
