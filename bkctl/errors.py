@@ -81,6 +81,10 @@ class NoSuchTableError(UsageError):
     """The source has no table or partition that the user has selected."""
 
 
+class NoSuchAccountError(UsageError):
+    """The source has no account that the user has selected."""
+
+
 class MissingInputError(UsageError):
     """A backup, directory or option is missing."""
 

@@ -1,6 +1,7 @@
 """`export --accounts` writes private SQL, which never gives an account less protection."""
 
 import re
+import shlex
 import subprocess
 
 import pytest
@@ -13,7 +14,7 @@ from tests.support.fake_cluster.sql import SqlProblem, SqlServer
 from tests.support.integration.sql_scripts import mysql_client
 from tests.support.partial_backups import make_partial
 from tests.support.real_stores import real_backups
-from tests.support.tidb.accounts import HASH, SAMPLE, backed_up_accounts, edge, user
+from tests.support.tidb.accounts import HASH, SAMPLE, backed_up_accounts, drop_account, edge, user
 from tests.tidb.made import number, row_key
 
 CORRUPT = b"\x80\x00\x09\x00\x00\x00" + HASH.encode()[:3]
@@ -72,6 +73,9 @@ def test_a_lost_require_locks_the_account(tmp_path):
         ("global_priv", 1, False, {"root", "app", "reader"}),
         ("user", 2, False, {"app", "reader"}),
         ("db", 1, True, {"reader"}),
+        ("db", 1, False, {"app", "reader"}),
+        ("tables_priv", 1, False, {"app", "reader"}),
+        ("role_edges", 1, False, {"app", "reader"}),
     ],
 )
 def test_lost_and_uncertain_keys_of_a_partial_backup(tmp_path, table, row, is_lost, locked):
@@ -98,6 +102,27 @@ def test_a_pattern_without_an_account_does_not_succeed(tmp_path):
     assert (done.code, "typo: no account matches" in done.stderr) == (8, True)
     assert export(tmp_path, "--accounts", "app", "--filter", "test.*").code == 2
     assert not (tmp_path / "out").exists()
+
+
+def test_a_dropped_account_leads_to_the_last_backup_that_has_it(tmp_path):
+    backed_up_accounts(tmp_path)
+    first = drop_account(tmp_path, "secure")
+    refused = export(tmp_path, "--accounts", "secure@%")
+    assert refused.code == 2
+    words = shlex.split(refused.stderr.split(", run: bkctl ")[1])
+    assert first in words
+    assert (bkctl(*words).code, list(created(tmp_path))) == (0, ["secure"])
+    hidden = export(tmp_path / "other", "--accounts=secure", "--redact", source=words[2:4])
+    assert (first in hidden.stderr, "secure" in hidden.stderr) == (True, False)
+
+
+def test_lost_schemas_advise_no_export_of_rows(tmp_path):
+    backed_up_accounts(tmp_path)
+    for path in (tmp_path / "repo").glob("*/*.sst"):
+        path.write_bytes(bytes(8) + path.read_bytes()[8:])
+    done = export(tmp_path, "--accounts", "app")
+    assert (done.code, done.stderr.count("--skip-damaged")) == (5, 1)
+    assert "table ID" not in done.stderr
 
 
 def test_a_filtered_backup_is_refused_without_useless_advice(tmp_path):

@@ -22,8 +22,8 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.user_data import private
 
 _BASE64_KEY = re.compile(r"[A-Za-z0-9+/]{43}|[A-Za-z0-9+/]+=+")
-_USER_DATA = frozenset({"KEY", "[KEY]", "DB.TABLE", "OLD=NEW"})
-"""The metavars of the options and arguments whose values are keys or table names."""
+_USER_DATA = frozenset({"KEY", "[KEY]", "DB.TABLE", "OLD=NEW", "NAME@HOST"})
+"""The metavars of the options and arguments whose values are keys, tables or accounts."""
 
 
 class Printed(Struct, frozen=True):

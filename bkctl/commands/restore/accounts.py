@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import typer
@@ -13,7 +14,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.unused_options import warn_of_unused
 from bkctl.commands.runtime import command_reporting as tasks
-from bkctl.commands.runtime.advice import advised_command
+from bkctl.commands.runtime.advice import advice_of, advised_command
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import Advice, UsageError
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
     from bkctl.commands.restore.options import RestoreOptions
     from bkctl.keys import KeySet
+    from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.restore.plan import RestoreRequest
     from bkctl.restore.tidb.accounts import AccountsRequest, RestoredAccount
     from bkctl.tidb.schema.meta_reader import TableInfo
@@ -36,6 +38,10 @@ type _Selector = Callable[[Sequence[TableInfo]], KeySet]
 
 _MAX_SHOWN = 50
 _OF_TABLES = "partition", "before_drop", "start_key", "end_key", "into_nonempty", "to", "keyspace"
+WITHOUT_TABLES: Mapping[str, object] = dict.fromkeys(
+    ("tables", "partition", "before_drop", "resume", "checkpoint_storage", "topology")
+)
+"""The values of an `Advice` that leave only the accounts of a command."""
 
 
 def check_account_options(ctx: typer.Context, options: RestoreOptions) -> None:
@@ -83,6 +89,24 @@ def with_account_keys(select: _Selector | None) -> _Selector:
         return keys if select is None else keys | select(tables)
 
     return select_both
+
+
+@contextmanager
+def advising_only_accounts(options: RestoreOptions, backup: BackupChoice) -> Iterator[None]:
+    """Add the command for the accounts to the refusals that follow a failure in their step.
+
+    The tables then exist, and their checkpoint is gone.
+    """
+    try:
+        yield
+    except UsageError as e:
+        advice = advice_of(e)
+        are_tables_there = options.cluster.resume or any("replace" in a.values for a in advice)
+        if options.accounts and are_tables_there:
+            moment = {"name": backup.name, "at": backup.at} if options.before_drop else {}
+            own = Advice("If only the accounts are left to do", {**WITHOUT_TABLES, **moment})
+            e.advice = own, *advice
+        raise
 
 
 class BackedUpAccounts(Struct, frozen=True):
@@ -135,7 +159,7 @@ class BackedUpAccounts(Struct, frozen=True):
         check_accounts(request)
         return cls(options, request, contents.backups, contents.source.scope.end_ts)
 
-    def restore_alone(self) -> None:
+    def restore_alone(self, ctx: typer.Context) -> None:
         """Restore the accounts, and print the result. The verdict has the exit code."""
         self._warn_of_unused_renames()
         if not self.options.output.json:
@@ -149,7 +173,7 @@ class BackedUpAccounts(Struct, frozen=True):
             "backups": list(self.backups),
             "end_ts": self.end_ts,
             **cross_check_fields(),
-            **self._restore(),
+            **self._restore(ctx),
         }
         tasks.record_result(document, name=self.backups[-1])
         if self.options.output.json:
@@ -167,25 +191,34 @@ class BackedUpAccounts(Struct, frozen=True):
     def restore_after_tables(self, ctx: typer.Context) -> dict[str, object]:
         """Restore the accounts, print their part of the report, and return its JSON fields."""
         try:
-            return self._restore()
+            return self._restore(ctx)
         except BaseException:
-            values: dict[str, object] = dict.fromkeys(("tables", "resume", *_OF_TABLES))
-            if self.options.before_drop or self.options.log_backup.log_url is not None:
-                values |= {"at": self.end_ts, "backup": None, "name": None}
             if not self.options.dry_run:
-                command = advised_command(ctx, Advice("", values))
+                command = self._command(ctx)
                 log.warning(
                     "account", f"the tables are done. To finish the accounts, run: {command}"
                 )
             raise
 
-    def _restore(self) -> dict[str, object]:
+    def _command(self, ctx: typer.Context, **changes: object) -> str | None:
+        """Return the command that restores only the accounts, as of the same time."""
+        values = {**WITHOUT_TABLES, **changes}
+        if self.options.before_drop or self.options.log_backup.log_url is not None:
+            values |= {"at": self.end_ts, "backup": None, "name": None}
+        return advised_command(ctx, Advice("", values))
+
+    def _restore(self, ctx: typer.Context) -> dict[str, object]:
         from bkctl.restore.tidb.accounts import restore_accounts
+        from bkctl.tidb.accounts.patterns import pattern_of
 
         verdict, dry_run = current_verdict(), self.options.dry_run
         outcomes = restore_accounts(self.request, dry_run=dry_run)
         interrupts.settle()
         verdict.admit(notice for each in outcomes for notice in each.notices)
+        if kept := [each.name for each in outcomes if each.needs_replace]:
+            roles = [pattern_of(e) for e in kept if not self.request.selection.patterns.takes(e)]
+            command = self._command(ctx, replace=True, accounts=roles)
+            log.info("account", f"To reset what was kept, run: {command}")
         if not self.options.output.json:
             _print(Page.of_stdout(), outcomes, dry_run=dry_run)
         is_partial = verdict.exit_code() == finished_code(is_partial=True) and not dry_run

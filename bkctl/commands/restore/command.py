@@ -16,6 +16,7 @@ from bkctl.commands.options.fill import filled, locate_older
 from bkctl.commands.options.topology import host_workers, with_tiup_certificates
 from bkctl.commands.restore.accounts import (
     BackedUpAccounts,
+    advising_only_accounts,
     check_account_options,
     with_account_keys,
     without_system_tables,
@@ -134,8 +135,6 @@ def restore(ctx: typer.Context, *, options: RestoreOptions) -> None:
 
 
 def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
-    from bkctl.keys import KeyRange
-
     options.check()
     if options.accounts:
         check_account_options(ctx, options)
@@ -149,6 +148,19 @@ def _restore(ctx: typer.Context, options: RestoreOptions) -> None:
         pd = _target_pd(ctx, pd, options.directory.to)
     WATCHDOG.limits_stalls = pd is None  # TiDB and PD can keep a restore waiting for hours.
     request = options.request(ctx, pd)
+    with advising_only_accounts(options, request.backup):
+        _restore_keys(ctx, options, request, pd, remote)
+
+
+def _restore_keys(
+    ctx: typer.Context,
+    options: RestoreOptions,
+    request: RestoreRequest,
+    pd: str | None,
+    remote: RemoteCluster | None,
+) -> None:
+    from bkctl.keys import KeyRange
+
     options.keys.check_in_backup()  # report invalid options before reading the repository
     options = replace(options, keys=options.keys.resolved_in(request.backup))
     empty_indexes = frozenset[tuple[int, int]]()
@@ -203,7 +215,7 @@ def _restore_only_accounts(ctx: typer.Context, options: RestoreOptions) -> None:
         request, _ = ctx.with_resource(with_log(request, options, tls, None, has_tables=False))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options, has_tables=False))
-    BackedUpAccounts.read(options, request, server).restore_alone()
+    BackedUpAccounts.read(options, request, server).restore_alone(ctx)
 
 
 def _check_destination(

@@ -1,9 +1,9 @@
-"""Point to --before-drop or to another backup if the selected one lacks a table or a partition."""
+"""Point to --before-drop or to another backup if the selected one lacks what the user wants."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 import typer
@@ -12,12 +12,14 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import is_typed, typed_config
 from bkctl.commands.options.table_filter import partition_filter
+from bkctl.commands.restore.accounts import WITHOUT_TABLES
 from bkctl.commands.restore.before_drop import find_moment
 from bkctl.errors import (
     BACKUP_ARGUMENT,
     Advice,
     CorruptionError,
     DamagedBackupError,
+    NoSuchAccountError,
     NoSuchTableError,
     UsageError,
 )
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
     from bkctl.commands.restore.options import RestoreOptions
     from bkctl.tidb.table_filter import TableFilter
+
+_USERS = "mysql.user"
 
 
 def typed_options(
@@ -45,9 +49,11 @@ def typed_options(
 def naming_other_backup(
     ctx: typer.Context, options: RestoreOptions | ExportOptions
 ) -> Iterator[None]:
-    """Turn a NoSuchTableError into the command that gets the tables as they last were."""
+    """Turn an error about missing tables or accounts into the command that last has them."""
     try:
         yield
+    except NoSuchAccountError as e:
+        raise _way_to_accounts(e, options) from None
     except NoSuchTableError as e:
         wanted = partition_filter(options.tables, options.partition)
         if wanted is None or options.before_drop or (error := _way_out(e, options, wanted)) is None:
@@ -92,6 +98,29 @@ def _way_out(
         f"{error}. The {'partition' if wanted.partitions else 'table'} may have been dropped or "
         f"renamed before the selected time{later}. {_describe(name, found.end_ts)}"
     ).advising(before_drop if is_same else Advice("To use it", by_name))
+
+
+@phases.phase("the selected backup lacks the account; looking for it in the others")
+def _way_to_accounts(error: UsageError, options: RestoreOptions | ExportOptions) -> UsageError:
+    from bkctl.export.sources.account_rows import has_account
+    from bkctl.repository.read.table_search import TableSearch
+    from bkctl.tidb.accounts.patterns import AccountPatterns
+    from bkctl.tidb.table_filter import TableFilter
+
+    backups, cipher = options.backups, options.encryption.cipher()
+    patterns, wanted = AccountPatterns.parse(options.accounts or ()), TableFilter.parse([_USERS])
+    # The tables must not come from that backup.
+    omitted = "backup", "name", "names", "at", "fill_from", *options.log_backup.values()
+    values = dict.fromkeys(omitted) | WITHOUT_TABLES
+    with backups.open(cipher) as storage:
+        for chain, tables in TableSearch(storage, wanted, backups.store_id, cipher).chains():
+            with suppress(CorruptionError, DamagedBackupError):
+                if any(has_account(chain, each, patterns) for each in tables):
+                    name = chain.backups[-1]
+                    return UsageError(f"{error}. {_describe(name, chain.end_ts)}").advising(
+                        Advice("To get the account from it", {**values, BACKUP_ARGUMENT: name})
+                    )
+    return error
 
 
 def _describe(backup: str | None, end_ts: int) -> str:

@@ -3,7 +3,8 @@
 The workers send the rows of the privilege tables to the command, so no hash reaches a file.
 
 A lost grant only takes a privilege away. But a lost row of mysql.global_priv takes away a REQUIRE,
-and an outdated row of mysql.user can lack a lock, so an account that either may concern is locked.
+and an outdated row can lack a lock or have a revoked privilege, so an account that either may
+concern is locked.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ from bkctl.source.consumer import Consumer, PendingFile, RangeOutput, RangeScan,
 from bkctl.source.model.output import ScanOutput
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.accounts.from_rows import GLOBAL_PRIV, TABLES, USER, Row, accounts_in, name_in
-from bkctl.tidb.accounts.model import inexact
+from bkctl.tidb.accounts.model import inexact, with_roles
 from bkctl.tidb.accounts.patterns import AccountPatterns
 from bkctl.tidb.accounts.selection import Selection, select_accounts
-from bkctl.tidb.row.decode import DamagedRowError
+from bkctl.tidb.row.decode import DamagedRowError, text_in_row
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 from bkctl.tidb.values.table_decoder import shown_rows
@@ -51,8 +52,10 @@ if TYPE_CHECKING:
     from bkctl.export.sources.source import Contents
     from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.scan.default_cf_values import LongValues
+    from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.source.model.context import RunContext
     from bkctl.source.results import RunResult
+    from bkctl.tidb.schema.meta_reader import TableInfo
 
 ACCOUNT_TABLES = tuple(f"mysql.{each}" for each in TABLES)
 NOWHERE = StorageSpec("noop")
@@ -114,6 +117,15 @@ def _no_accounts() -> UsageError:
     )
 
 
+def has_account(chain: ChainReader, users: TableInfo, patterns: AccountPatterns) -> bool:
+    """Return whether `patterns` select a row of a backup's table mysql.user."""
+    rows, ids = TablePart(users.id), {e: users.column_id(e) for e in ("user", "host")}
+    return any(
+        patterns.takes(name_in({name: text_in_row(row, id) for name, id in ids.items()}))
+        for _, row in chain.pairs(rows.prefix, rows.end)
+    )
+
+
 def read_accounts(
     contents: Contents,
     patterns: AccountPatterns,
@@ -155,15 +167,17 @@ def read_accounts(
 
     accounts = accounts_in({name: own.values() for name, own in rows.items()})
     doubted = {
-        name_in(row)
-        for name in (USER, GLOBAL_PRIV)
-        for key, row in rows.get(name, {}).items()
+        name_in(row, "to_" * (name == "role_edges"))
+        for name, own in rows.items()
+        for key, row in own.items()
         if key in unsure
     }
+    if doubted:  # A role's privileges are also those of its users.
+        doubted = {name for name in accounts if doubted & with_roles([name], accounts)}
     if GLOBAL_PRIV not in tables or _keys(tables[GLOBAL_PRIV]) & (lost | unsure):
         doubted |= accounts.keys() - set(map(name_in, rows.get(GLOBAL_PRIV, {}).values()))
     for name in doubted & accounts.keys():
-        doubt = "its password, lock or REQUIRE may be lost or outdated"
+        doubt = "its password, lock, REQUIRE or privileges may be lost or outdated"
         accounts[name] = replace(accounts[name], doubt=doubt)
     selection = select_accounts(accounts, groups, patterns)
     verdict.admit(selection.notices)

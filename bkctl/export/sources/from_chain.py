@@ -74,8 +74,9 @@ class ChainContents(Contents):
         if damaged_schemas:
             schemas = replace(schemas, loss=describe_damaged_schemas(damaged_schemas[0].reason))
         if lost_schemas and request.tables is not None and not schemas.has_tables:
+            option = "--accounts" if request.accounts else "--filter"
             raise DamagedBackupError(
-                "--filter: cannot select tables, because TiDB's schemas are lost "
+                f"{option}: cannot select tables, because TiDB's schemas are lost "
                 f"({lost_schemas[0].reason}) and backupmeta has none"
             ).advising(Advice("To export the rows by table ID", {"tables": None}))
         self.tables, self.databases = tables_to_export(

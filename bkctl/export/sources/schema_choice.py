@@ -52,7 +52,9 @@ def choose_schemas(
             e.args = (f"{e}. You can also {_BORROW}",)
             if request.tables is not None and isinstance(e, DamagedBackupError):
                 e.advising(way_out(option))  # The schemas in backupmeta may serve instead.
-            e.advising(Advice("To export rows by table ID", {option.value: True, "tables": None}))
+            if not request.accounts:
+                by_id = {option.value: True, "tables": None}
+                e.advising(Advice("To export rows by table ID", by_id))
             raise
         note = (
             f"{e}. Without TiDB's schemas, rows are exported by table ID; to get table and column "

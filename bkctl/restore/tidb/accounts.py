@@ -55,12 +55,16 @@ class Status(StrEnum):
 
 
 class RestoredAccount(Struct):
-    """The outcome for one account. `differences` names what is not as in the backup."""
+    """The outcome for one account. `differences` names what is not as in the backup.
+
+    With `needs_replace`, it was kept only because --replace did not select it.
+    """
 
     name: AccountName
     status: Status
     differences: list[str] = []
     notices: list[Notice] = []
+    needs_replace: bool = False
 
 
 class AccountsRequest(Struct, frozen=True):
@@ -127,6 +131,8 @@ class _AccountRestore:
         self._own = with_roles([AccountName(user, host.lower())], self._live)
         self._always_ages, self._needs_reload = int(lifetime) > 0, False
         self._wanted = {e.name: renamed(e, request.renames) for e in request.selection.accounts}
+        others = (each for name, each in self._wanted.items() if name not in self._own)
+        self._roles = with_roles((role for each in others for role in each.roles), self._wanted)
         self.outcomes = {name: self._plan(each) for name, each in self._wanted.items()}
 
     def _plan(self, account: Account) -> RestoredAccount:
@@ -140,7 +146,7 @@ class _AccountRestore:
             return RestoredAccount(name, Status.CREATED)
         if not (found := differences(account, live)):
             return RestoredAccount(name, Status.EQUAL)
-        is_expected = False
+        is_expected = needs_replace = False
         if name in self._own:
             why = "the restore is logged in with it; to reset it, use another --tidb-user"
             is_expected = not is_named and selection.patterns.takes(name)
@@ -148,15 +154,18 @@ class _AccountRestore:
             why, is_expected = "--replace resets root only if --accounts names it", True
         elif not selection.patterns.takes(name):
             why = "it is only a role of a selected account; to reset it, name it with --replace"
+            needs_replace = True
         elif not self._request.replaces:
-            why = "it exists; to reset it, add --replace"
+            why, needs_replace = "it exists; to reset it, add --replace", True
         elif selection.is_damaged or account.doubt:
             why = "the backup may lack parts of it; to take what the backup has, drop it first"
         else:
             return RestoredAccount(name, Status.RESET)
         notice = account_notice(name, f"it differs in {', '.join(found)}, but is kept: {why}")
-        notice = routine(str(notice)) if is_expected else notice
-        return RestoredAccount(name, Status.KEPT, found, [notice])
+        # The accounts that have it as a role would get other privileges than they had.
+        is_inherited = name in self._roles and not {"privileges", "roles"}.isdisjoint(found)
+        notice = routine(str(notice)) if is_expected and not is_inherited else notice
+        return RestoredAccount(name, Status.KEPT, found, [notice], needs_replace)
 
     def apply(self) -> None:
         """Change the accounts. All are created first, because roles can be granted in a cycle."""

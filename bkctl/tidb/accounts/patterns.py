@@ -69,6 +69,11 @@ class AccountPatterns(Struct, frozen=True):
         return [each.text for each in self.rules if each.takes and not any(map(each.fits, known))]
 
 
+def pattern_of(name: AccountName) -> str:
+    """Return a pattern that selects exactly one account."""
+    return "@".join(name) if re.fullmatch(r"[\w%.:-]+", "".join(name)) else str(name)
+
+
 def _parse(text: str) -> _Rule:
     if not (pattern := text.removeprefix("!")):
         raise UsageError(f"--accounts {private(ascii(text))} is empty; write NAME@HOST, or '*@*'")

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.errors import UsageError
+from bkctl.errors import NoSuchAccountError
 from bkctl.tidb.accounts.model import Account, Accounts, account_notice, inexact, with_roles
 from bkctl.tidb.accounts.patterns import AccountPatterns
 from bkctl.tidb.settings.resource_groups import ResourceGroup
@@ -33,13 +33,12 @@ class Selection(Struct, frozen=True):
 def select_accounts(
     accounts: Accounts, groups: Iterable[ResourceGroup], patterns: AccountPatterns
 ) -> Selection:
-    """Select accounts, and lock those with doubtful protection. Raise UsageError without any."""
+    """Select accounts, and lock those with doubtful protection. Raise an error without any."""
     names = with_roles(filter(patterns.takes, accounts), accounts)
     if not names:
-        raise UsageError(
-            f"--accounts {private(' '.join(patterns.texts))}: no account matches; check the "
-            "spelling (the wildcards are * and ?). For an account that was dropped before this "
-            "time, select an earlier one with --at"
+        raise NoSuchAccountError(
+            f"--accounts {private(' '.join(patterns.texts))}: no account matches at the selected "
+            "time. Check the spelling (the wildcards are * and ?), or select another time with --at"
         )
     notices = [
         inexact(f"--accounts {private(each)}", "no account matches this pattern")

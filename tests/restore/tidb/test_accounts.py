@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 
 import pytest
 
@@ -11,7 +12,15 @@ from tests.support.fake_cluster.sql import SqlServer
 from tests.support.real_stores import real_backups
 from tests.support.restore.tables import Made, in_use
 from tests.support.restore.tables import restore as restore_tables
-from tests.support.tidb.accounts import HASH, SAMPLE, LiveAccounts, backed_up_accounts, user
+from tests.support.tidb.accounts import (
+    HASH,
+    SAMPLE,
+    LiveAccounts,
+    backed_up_accounts,
+    drop_account,
+    edge,
+    user,
+)
 from tests.tidb.made import table_info
 
 ONLY_ROOT = {"user": [user("root")]}
@@ -38,6 +47,10 @@ def share(sql, live, tidb):
     """Let `live` answer the statements about accounts, and `tidb` those about tables."""
     own = r"SHOW COLUMNS|SELECT CAST|SELECT CURRENT_USER\(\), USER|\w+ USER |GRANT "
     sql.answer = lambda each: (live if re.match(own, each) else tidb).answer(each)
+
+
+def advised(done):
+    return re.findall(r", run: (bkctl [^;\n]*)", done.stderr)
 
 
 def statuses(done):
@@ -151,6 +164,47 @@ def test_accounts_follow_the_tables(repo, tmp_path, errors, code):
         assert ("--accounts app" in command, "--filter" in command) == (True, False)
     else:
         assert statuses(done) == {"app": "created", "reader": "created"}
+
+
+def test_a_repetition_after_a_failure_leads_to_the_accounts(repo, tmp_path):
+    errors, made = {"GRANT": 9002}, Made(repo, [table_info(1, "t")])
+    live, options = LiveAccounts(ONLY_ROOT, SAMPLE, errors), ("--filter=*.*", "--accounts=app")
+    with in_use(made, tmp_path) as (cluster, tidb, sql):
+        share(sql, live, tidb)
+        first = restore_tables(made, cluster, sql, *options)
+        (command,) = re.findall("To finish the accounts, run: (.*)", first.stderr)
+        errors.clear()
+        for more in ((), ("--resume",)):
+            again = restore_tables(made, cluster, sql, *options, *more)
+            assert (again.code, command in map(str.strip, advised(again))) == (2, True)
+        assert bkctl(*shlex.split(command)[1:], env={"BKCTL_TIDB_PASSWORD": "secret"}).code == 0
+
+
+def test_a_dropped_account_takes_no_tables_from_the_older_backup(tmp_path):
+    backed_up_accounts(tmp_path)
+    first = drop_account(tmp_path, "secure")
+    made = Made(tmp_path / "repo", [])
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        done = restore_tables(made, cluster, sql, "--filter", "*.*", "--accounts", "secure")
+    (command,) = advised(done)
+    assert (done.code, first in command, "--filter" in command) == (2, True, False)
+
+
+def test_kept_accounts_come_with_the_command_that_resets_them(repo):
+    live = LiveAccounts(ROTATED, SAMPLE)
+    (command,) = advised(restore(repo, live, "--accounts", "app"))
+    options = shlex.split(command[command.index("--replace") :])
+    assert restore(repo, live, *options).code == 0
+    assert [each.split("'")[1] for each in live.changes] == ["app", "reader"]
+
+
+def test_a_role_of_the_own_account_passes_on_no_other_privileges_unnoticed(repo):
+    users = [each | {"Super_priv": "NY"[each["User"] == "reader"]} for each in SAMPLE["user"]]
+    edges = [*SAMPLE["role_edges"], edge("reader", "secure")]
+    live = LiveAccounts(SAMPLE | {"user": users, "role_edges": edges}, login="secure@%")
+    done = restore(repo, live, "--accounts", "*", "--replace")
+    assert (done.code, live.changes) == (8, [])
+    assert "warning: account 'reader'@'%': it differs in privileges" in done.stderr
 
 
 def test_a_rename_applies_to_grants(repo):

@@ -2,7 +2,12 @@
 
 import re
 
+from bkctl.codec.varint import encode_uvarint
+from bkctl.repository.read.chain_reader import open_chain
+from bkctl.storage.local import LocalStorage
+from bkctl.tidb.table_filter import TableFilter
 from examples.tikv_store import TikvStore
+from tests.support.console import bkctl
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.take_backup import backup
 from tests.tidb.made import MadeTidb, column, number, row_key, row_v2
@@ -74,6 +79,21 @@ def backed_up_accounts(folder, tables=SAMPLE):
         store.flush()
     backup(folder / "store", folder / "repo", end_ts=end_ts)
     return end_ts
+
+
+def drop_account(folder, name):
+    """Drop an account of SAMPLE in an incremental backup, and return the name of its base."""
+    with LocalStorage(folder / "repo") as storage:
+        chain = open_chain(storage)
+        (table,) = chain.tables(TableFilter.parse(["mysql.user"]))
+    handle, ts = [each["User"] for each in SAMPLE["user"]].index(name) + 1, chain.end_ts
+    with TikvStore(folder / "store") as store:
+        record = b"D" + encode_uvarint(ts + 1)
+        store.write_record(row_key(table.id, number(handle)), ts + 2, record)
+        store.flush()
+    options = "--storage", folder / "repo", "--end-ts", ts + 3, "--name", "later", "--jobs", 1
+    assert bkctl("backup", "--db", folder / "store", "--incremental", *options).code == 0
+    return chain.backups[-1]
 
 
 class LiveAccounts:
