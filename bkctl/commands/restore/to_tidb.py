@@ -125,7 +125,7 @@ def into_tidb(
     check_table_options(request)
     renames, tell = Renames.parse(tidb.rename or ()), None if log_spec else tell_of_flashbacks
     tables = TablesRequest(
-        request, server, renames, empty_indexes, tell, log_spec, replaces=bool(tidb.replace)
+        request, server, renames, empty_indexes, tell, log_spec, bool(tidb.replace), bool(then)
     )
     if dry_run:
         result = plan_tables(tables)

@@ -57,6 +57,7 @@ class TablesRequest(Struct, frozen=True):
     - `on_flashbacks`: is told first which selected tables TiDB itself can still bring back.
     - `log`: the log backup that the user has named, which may be that of the cluster's task.
     - `replaces`: whether --replace allows the restore to replace what exists in the cluster.
+    - `has_accounts`: whether the command restores accounts after the tables.
     """
 
     into: ClusterRequest
@@ -66,6 +67,7 @@ class TablesRequest(Struct, frozen=True):
     on_flashbacks: Callable[[Flashbacks], None] | None = None
     log: StorageSpec | None = None
     replaces: bool = False
+    has_accounts: bool = False
 
 
 class RestoredTable(Struct, frozen=True):

@@ -252,7 +252,8 @@ class _TableRestore:
         self._tables.check_privileges(self._caution)
         check_grants(self._sql, self._tables, self._caution)
         is_all = into.what.tables is None or into.what.tables.texts[0] == "*.*"
-        self._notes += self._source.describe_omissions(with_users=is_all)
+        omits_users = is_all and not self._request.has_accounts
+        self._notes += self._source.describe_omissions(with_users=omits_users)
         warn_of_stopped_stores(into.pd, into.tls, self._warn)
         if self._checkpoint.state is not None:
             self._take_over(is_preview=is_preview)

@@ -158,6 +158,7 @@ def test_accounts_follow_the_tables(repo, tmp_path, errors, code):
     assert [each["name"] for each in done.document["tables"]] == ["test.t"]
     kinds = [each.split()[0] for each in sql.statements]
     assert kinds.index("RENAME") < kinds.index("GRANT")
+    assert "only with --accounts" not in done.stderr
     if code:
         assert done.document["status"] == "failed"
         command = re.search("To finish the accounts, run: (.*)", done.stderr)[1]
