@@ -162,7 +162,11 @@ def load(folder, errors):
         command = "bash", folder / "out" / "load.sh", *client
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert HASH not in done.stdout + done.stderr
-    named = (e for e in server.statements if re.search("'@'|REPLACE INTO", e) and "ready" not in e)
+    named = (
+        e
+        for e in server.statements
+        if re.search("'@'|REPLACE INTO|UPDATE mysql", e) and "ready" not in e
+    )
     return done, list(named)
 
 
@@ -199,3 +203,11 @@ def test_the_script_creates_no_account_that_takes_over_its_login(tmp_path):
     assert re.findall(r"'root'@'(.*)' was left out", done.stderr) == near
     assert re.findall(r"'root'@'(.*?)'", " ".join(run)) == far * 2
     assert any("'rooted'" in each for each in run)
+
+
+def test_the_script_renews_no_password_that_the_default_lifetime_has_expired(tmp_path):
+    backed_up_accounts(tmp_path, {"user": [user("app", Password_last_changed="2020-01-02")]})
+    assert export(tmp_path, "--accounts", "app").code == 0
+    done, (_, update) = load(tmp_path, {})
+    assert done.returncode == 0
+    assert re.match("UPDATE .* password_last_changed = '2020-01-02' WHERE user = 'app'", update)

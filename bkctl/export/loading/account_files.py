@@ -27,6 +27,7 @@ from bkctl.tidb.accounts.statements import (
     SESSION,
     SHOWN_ERRORS,
     Step,
+    age_steps,
     group_steps,
     login_steps,
     privilege_steps,
@@ -179,7 +180,8 @@ def _sections(selection: Selection) -> Iterator[str]:
         yield _section(f"account {each.name}", steps[:1])
     for each, steps in logins:
         completion = [] if each.resource_group else steps[1:]
-        yield _section(f"account {each.name}", [*privilege_steps(each), *completion])
+        own = *age_steps(each), *privilege_steps(each), *completion
+        yield _section(f"account {each.name}", own)
     for group in selection.groups:
         step = Step("CREATE RESOURCE GROUP", group.create_statement())
         yield _section(f"resource group {string_literal(group.name.text)}", [step])

@@ -125,6 +125,18 @@ def login_steps(account: Account, live: Account | None, *, always_ages: bool = F
     return [step, _completion(account, keeps_age=keeps_age)] if needs_update else [step]
 
 
+def age_steps(account: Account) -> list[Step]:
+    """Return any UPDATE that keeps a password's age on a server with a default lifetime."""
+    login = account.login
+    if login.lifetime is not None or not (login.secret and account.password_time):
+        return []
+    sql = (
+        f"UPDATE mysql.user SET password_last_changed = {string_literal(account.password_time)} "
+        f"WHERE {_where(account.name)} AND @@GLOBAL.default_password_lifetime > 0"
+    )
+    return [Step("UPDATE", sql)]
+
+
 def _requirement(new: Login, old: Login) -> tuple[str, bool]:
     """Return the SQL after REQUIRE, and whether it has the token's issuer.
 
