@@ -204,12 +204,13 @@ def _restore_only_accounts(ctx: typer.Context, options: RestoreOptions) -> None:
     """Restore accounts, which needs no PD. One on the command line only helps to check a log."""
     from bkctl.clients.sql import SqlClient
 
-    assert options.tidb.tidb is not None
+    address = options.tidb.tidb
+    assert address is not None
     pd = None if value_origin(ctx, "pd") else options.cluster.pd
     options, tls = replace(options, cluster=replace(options.cluster, pd=pd)), options.tls.make()
     WATCHDOG.limits_stalls = False
     request = options.request(ctx, pd or "")
-    server = options.tidb.server(options.tidb.tidb, cluster_has_tls=tls is not None)
+    server = options.tidb.server(address, cluster_has_tls=tls is not None)
     SqlClient(server).close()  # It logs in.
     if options.log_backup.log_url is not None:
         request, _ = ctx.with_resource(with_log(request, options, tls, None, has_tables=False))

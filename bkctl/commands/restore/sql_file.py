@@ -31,7 +31,7 @@ class SqlFiles(Struct, frozen=True):
 
     def fields(self) -> dict[str, str | None]:
         """Return the JSON field that names the file with all statements."""
-        return {"sql_file": self.all and str(self.all)}
+        return {"sql_file": str(self.all) if self.all else None}
 
     def print(self, page: Page) -> None:
         """Name the file with all statements."""

@@ -78,8 +78,8 @@ class RecordedLoads:
             elif TEMPORARY_SUFFIX.search(query):
                 # The RENAME of --replace also has the old tables.
                 new = (e for e in each.job.tables if not REPLACED_SUFFIX.search(e.name.text))
-                ids = (own for e in new for own in (e.id, *(part.id for part in e.partitions)))
-                ingested = (own for own in ids if own not in self.logged)
+                parts = (own for e in new for own in (e.id, *(part.id for part in e.partitions)))
+                ingested = (own for own in parts if own not in self.logged)
                 yield lacking(ingested, ts, is_by_br=False), Load.by("bkctl restore --tidb", ts)
         for restore in self._log.log.restores:
             first, last = restore.times.first, restore.times.last

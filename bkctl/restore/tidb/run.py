@@ -803,8 +803,9 @@ class _TableRestore:
             run_id=self._refresh_id() if self._replacer else self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),
             left_sql=() if self._is_dry_run else self._left_sql(tables),
-            replacement=self._replacer
-            and self._replacer.result(self._problems, is_dry_run=self._is_dry_run),
+            replacement=None
+            if self._replacer is None
+            else self._replacer.result(self._problems, is_dry_run=self._is_dry_run),
         )
 
     def _refresh_id(self) -> str:
