@@ -111,7 +111,7 @@ def _way_to_accounts(error: UsageError, options: RestoreOptions | ExportOptions)
     patterns, wanted = AccountPatterns.parse(options.accounts or ()), TableFilter.parse([_USERS])
     # The tables must not come from that backup.
     omitted = "backup", "name", "names", "at", "fill_from", *options.log_backup.values()
-    values = dict.fromkeys(omitted) | WITHOUT_TABLES
+    values: dict[str, object] = {**dict.fromkeys(omitted), **WITHOUT_TABLES}
     with backups.open(cipher) as storage:
         for chain, tables in TableSearch(storage, wanted, backups.store_id, cipher).chains():
             with suppress(CorruptionError, DamagedBackupError):
