@@ -354,7 +354,7 @@ def test_a_truncated_table_comes_back_as_a_copy(site, made, monkeypatch):
     key = hash_range(b"DDLJobHistory", (900).to_bytes(8, "big"))[0]
     site.cluster.commit(key, ts, site.cluster.now(), json.dumps(job).encode())
     refused = site.restore(*ORDERS, "--before-drop")
-    outcome = bkctl(*shlex.split(refused.stderr.partition("run: bkctl ")[2]))
+    outcome = bkctl(*shlex.split(refused.stderr.rpartition("run: bkctl ")[2]))
     assert outcome.code == 0, outcome.stderr
     assert [each["name"] for each in outcome.document["tables"]] == ["shop.orders_old"]
     found = outcome.document["before_drop"]
