@@ -19,7 +19,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from bkctl.codec.escaped import in_hex
-from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.codec.strings import I64, Mask
 from bkctl.errors import CorruptionError
 from bkctl.export.formats import value_sums
 from bkctl.export.formats.arrow import binary_array, is_bytes
@@ -44,6 +44,7 @@ from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Column, Name, Table
 from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.json_column import json_texts
 from bkctl.tidb.values.json_text import TypedValue, has_replaced_bytes, json_for_loading, json_text
 from bkctl.tidb.values.table_decoder import ColumnCells
 
@@ -69,6 +70,9 @@ class TextRows(ABC):
     `sums` are the checksums of the rows so far, or 0 if the load needs none. `risks` tell which of
     their values a load may change.
     """
+
+    _has_points = True
+    """Whether a DOUBLE such as 10.0 keeps its point in JSON, unlike in what SELECT shows."""
 
     def __init__(
         self,
@@ -120,10 +124,13 @@ class TextRows(ABC):
         self, column: Column, cells: ColumnCells
     ) -> tuple[pa.Array, dict[int, list[TypedValue]]]:
         """Return the text of each document, and by row the values whose types it does not show."""
-        texts, typed_in = [], {}
-        for row, stored in enumerate(cells.values.tolist()):
+        found = json_texts(cells.values, is_untyped=True, has_points=self._has_points)
+        if found.has_whole_real and not self._has_points:
+            self.risks.add((Risk.WHOLE_DOUBLE_IN_JSON, column.id))
+        texts, typed_in, others = [], {}, cells.values.take(found.left).tolist()
+        for row, stored in zip(found.left.tolist(), others, strict=True):
             try:
-                text, typed = json_for_loading(stored) if stored else ("", [])
+                text, typed = json_for_loading(stored)
             except CorruptionError as e:
                 raise DamagedRowError(row, str(e)) from None
             texts.append(self._document_text(column, stored, text).encode())
@@ -136,11 +143,14 @@ class TextRows(ABC):
                     for each in typed
                     if not each.is_number
                 )
-        return binary_array(ByteStrings.of(texts), cells.is_null, pa.binary()), typed_in
+        return binary_array(found.completed(texts), cells.is_null, pa.binary()), typed_in
 
     def _document_text(self, column: Column, stored: bytes, exact: str) -> str:
         """Return the text to write for a JSON document, whose text for loading is `exact`."""
-        return exact
+        shown = json_text(stored) if not self._has_points and _POINT_ZERO.search(exact) else exact
+        if shown != exact:
+            self.risks.add((Risk.WHOLE_DOUBLE_IN_JSON, column.id))
+        return shown
 
     def _add_sums(self, rows: RowBatch, file_format: str) -> None:
         if value_sums.needs_sums(self._rules, file_format):
@@ -149,6 +159,8 @@ class TextRows(ABC):
 
 class CsvRows(TextRows):
     """Formats rows as CSV, with a header line of column names."""
+
+    _has_points = False
 
     @property
     def head(self) -> bytes:
@@ -172,13 +184,6 @@ class CsvRows(TextRows):
         joined = _concatenate(pieces, len(rows))
         self._add_sums(rows, "csv")
         yield _data(joined, 0, len(joined))
-
-    def _document_text(self, column: Column, stored: bytes, exact: str) -> str:
-        """Return the text that SELECT shows, in which a DOUBLE such as 10.0 has no point."""
-        shown = json_text(stored) if _POINT_ZERO.search(exact) else exact
-        if shown != exact:
-            self.risks.add((Risk.WHOLE_DOUBLE_IN_JSON, column.id))
-        return shown
 
 
 class SqlRows(TextRows):

@@ -15,6 +15,7 @@ from bkctl.tidb.row.decode import DamagedRowError
 from bkctl.tidb.schema.ddl import string_literal
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values import decode_column as kinds
+from bkctl.tidb.values.json_column import json_texts
 from bkctl.tidb.values.json_text import json_for_loading
 from bkctl.tidb.values.table_decoder import ColumnCells
 
@@ -78,6 +79,11 @@ def _literals(column: Column, values: ByteStrings) -> list[str]:
     if kind == kinds.JSON:
         # The versions of a row mostly have the same document.
         documents, known = values.tolist(), dict[bytes, str]()
+        distinct = list(dict.fromkeys(documents))
+        found = json_texts(ByteStrings.of(distinct), is_untyped=True, has_points=True)
+        for stored, shown in zip(distinct, found.texts.tolist(), strict=True):
+            if shown:
+                known[stored] = _as_json(shown.decode())
         for row, stored in enumerate(documents):
             if stored not in known:
                 known[stored] = _json_literal(row, stored)
@@ -119,4 +125,8 @@ def _json_literal(row: int, stored: bytes) -> str:
     except CorruptionError as e:
         raise DamagedRowError(row, str(e)) from None
     before, after = json_wrapper(typed)
-    return f"{before.decode()}CAST({_text_literal(text)} AS JSON){after.decode()}"
+    return f"{before.decode()}{_as_json(text)}{after.decode()}"
+
+
+def _as_json(text: str) -> str:
+    return f"CAST({_text_literal(text)} AS JSON)"

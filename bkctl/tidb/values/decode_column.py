@@ -27,7 +27,8 @@ from bkctl.tidb.schema.table_info import UNSIGNED, Column
 from bkctl.tidb.values.datetime_text import moment_lines
 from bkctl.tidb.values.decimal_text import decimal_lines
 from bkctl.tidb.values.float_text import Reals, plain_texts, sql_texts
-from bkctl.tidb.values.int_text import digits, number_texts, with_signs
+from bkctl.tidb.values.int_text import digits, integer_texts, with_signs
+from bkctl.tidb.values.json_column import json_texts
 from bkctl.tidb.values.json_text import json_text
 from bkctl.user_data import private
 
@@ -46,6 +47,8 @@ NUMBERS = INTEGER_TYPES | REALS | {DECIMAL, YEAR}
 """The types whose values are written without quotes."""
 
 _FEW = 1 << 12
+_VECTOR_BYTES = 64 << 10
+"""The size of the vectors that are formatted together, so that the arrays stay in the CPU cache."""
 _MICROSECOND = 1000
 
 
@@ -157,7 +160,7 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
     """
     kind = column.type
     if kind.kind in INTEGER_TYPES:
-        return _format_integers(decode_integers(column, values))
+        return integer_texts(decode_integers(column, values))
     if kind.kind == YEAR:
         return _lines(digits(signed(values), 4), 4)
     if kind.kind in REALS:
@@ -182,7 +185,7 @@ def texts(column: Column, values: ByteStrings) -> ByteStrings:
             unsigned(values).astype(">u8").view(np.uint8).reshape(-1, 8)[:, 8 - width :], width
         )
     if kind.kind == JSON:
-        return _each(values, json_text)
+        return _json_texts(values)
     if kind.kind == VECTOR:
         return _vector_texts(values)
     if kind.kind in TEXTS:
@@ -308,6 +311,13 @@ def _vector_texts(values: ByteStrings) -> ByteStrings:
             "a VECTOR value has the wrong length for its number of dimensions",
         )
     own = ByteStrings(values.data, values.starts + 4 * has_value, values.lengths - 4 * has_value)
+    step = _VECTOR_BYTES // int(own.lengths.max(initial=1) + 1) + 1
+    pieces = [_bracketed(own.slice(first, first + step)) for first in range(0, len(own), step)]
+    return ByteStrings.joined(pieces) if pieces else values
+
+
+def _bracketed(own: ByteStrings) -> ByteStrings:
+    """Format strings of 4-byte floats as vectors."""
     formatted = plain_texts(own.side_by_side().view("<f4"))
     # A comma or ] follows each number, and [ starts each vector; an empty vector is [].
     sums = np.concatenate(([0], np.cumsum(formatted.lengths + 1)))
@@ -321,19 +331,14 @@ def _vector_texts(values: ByteStrings) -> ByteStrings:
     return ByteStrings(text, starts, sizes)
 
 
-def _each(values: ByteStrings, text_of: object) -> ByteStrings:
-    assert callable(text_of)
-    formatted = []
-    for row, stored in enumerate(values.tolist()):
+def _json_texts(values: ByteStrings) -> ByteStrings:
+    found, others = json_texts(values), []
+    for row, stored in zip(found.left.tolist(), values.take(found.left).tolist(), strict=True):
         try:
-            formatted.append(text_of(stored).encode() if stored else b"")
+            others.append(json_text(stored).encode())
         except CorruptionError as e:
             raise DamagedRowError(row, str(e)) from None
-    return ByteStrings.of(formatted)
-
-
-def _format_integers(numbers: I64 | U64) -> ByteStrings:
-    return number_texts(np.abs(numbers).view(np.uint64), numbers < 0)
+    return found.completed(others)
 
 
 def _lines(rows: U8, width: int) -> ByteStrings:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import numpy as np
 import numpy.typing as npt
 
-from bkctl.codec.strings import I64, ByteStrings
+from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.tidb.values.int_text import number_texts
 
 Reals = npt.NDArray[np.floating]
@@ -21,6 +21,9 @@ _MOST, _MOST_SINGLE = 1e15, float(1 << 24)
 _LARGEST_SINGLE = float(np.finfo(np.float32).max)
 _BEHIND_SINGLE, _HALF_OF_SINGLE = np.uint64((1 << 29) - 1), np.uint64(1 << 28)
 _POWERS = 10 ** np.arange(_MOST_PLACES + 1, dtype=np.int64)
+_SCALES = _POWERS.astype(np.float64)
+_FIRST_PLACES = (_SCALES[1:] * 2.0 ** (np.arange(256)[:, None] - 150) < 1).sum(axis=1)
+"""By a FLOAT's exponent, the most places whose step exceeds the distance to the next FLOAT."""
 
 
 def plain_texts(numbers: Reals) -> ByteStrings:
@@ -97,7 +100,8 @@ def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
     Return one string per float, and the indexes of the floats that had too many digits. The strings
     at those indexes are wrong; the caller must format these floats in another way.
     """
-    integer, places = _short_decimals(np.abs(numbers))
+    shorten = _short_singles if numbers.dtype == np.float32 else _short_doubles
+    integer, places = shorten(np.abs(numbers))
     others = np.flatnonzero(places < 0)
     places[others] = 0
     powers = _POWERS[places]
@@ -106,35 +110,64 @@ def _short_texts(numbers: Reals) -> tuple[ByteStrings, I64]:
     return number_texts(above.view(np.uint64), np.signbit(numbers), fraction, places), others
 
 
-def _short_decimals(sizes: Reals) -> tuple[I64, I64]:
-    """Convert non-negative floats to fixed-point form: 1.25 becomes 125 with 2 decimal places.
+def _short_doubles(sizes: Reals) -> tuple[I64, I64]:
+    """Convert non-negative DOUBLEs to fixed-point form: 1.25 becomes 125 with 2 decimal places.
 
     Return an array of the integers and an array of their decimal places. A float that has too many
     digits for this form gets -1 decimal places.
     """
-    is_single = sizes.dtype == np.float32
-    with np.errstate(invalid="ignore"):  # corrupt values may be NaN
-        exact = sizes.astype(np.float64)
     found, places = np.zeros(len(sizes), np.int64), np.full(len(sizes), -1)
     # Larger numbers are printed with zeros in place of their last digits.
-    is_open = exact < (_MOST_SINGLE if is_single else _MOST)
-    exact = np.where(is_open, exact, 0)
+    is_open = sizes < _MOST
+    exact = np.where(is_open, sizes, 0)
     for place in range(_MOST_PLACES + 1):
-        # Scaling a FLOAT is exact, and 15 significant digits identify a DOUBLE uniquely.
+        # 15 significant digits identify a DOUBLE uniquely.
         integer = np.rint(exact * 10.0**place)
-        again = integer / 10.0**place
-        if is_single:
-            is_same = again.astype(np.float32) == sizes
-            is_same &= (again.view(np.uint64) & _BEHIND_SINGLE) != _HALF_OF_SINGLE
-        else:
-            is_same = (again == sizes) & (integer < _MOST)
-        is_same &= is_open
+        is_same = (integer / 10.0**place == sizes) & (integer < _MOST) & is_open
         np.copyto(places, place, where=is_same)
         np.copyto(found, integer, where=is_same, casting="unsafe")
         is_open ^= is_same
         if not is_open.any():
             break
     return found, places
+
+
+def _short_singles(sizes: Reals) -> tuple[I64, I64]:
+    """Convert non-negative FLOATs to fixed-point form, as `_short_doubles` does.
+
+    The search starts with the most places at which only one decimal can round to the FLOAT. If that
+    one does, any shorter text is the same without its trailing zeros.
+    """
+    is_small = sizes < _MOST_SINGLE
+    sizes = np.where(is_small, sizes, np.float32(0))
+    places = _FIRST_PLACES.take(sizes.view(np.uint32) >> 23)
+    found, is_same = _scaled_singles(sizes, places)
+    round_ones = np.flatnonzero(is_same & (np.rint(found / 10) * 10 == found))
+    integer, own = found[round_ones], places[round_ones]
+    for zeros in (8, 4, 2, 1):
+        shorter = np.rint(integer / 10.0**zeros)
+        has_zeros = (shorter * 10.0**zeros == integer) & (own >= zeros)
+        integer, own = np.where(has_zeros, shorter, integer), own - zeros * has_zeros
+    found[round_ones], places[round_ones] = integer, own
+    longer = np.flatnonzero(~is_same)
+    while len(longer):
+        is_last = places[longer] == _MOST_PLACES
+        is_small[longer[is_last]] = False
+        longer = longer[~is_last]
+        places[longer] = own = places[longer] + 1
+        found[longer], is_same = _scaled_singles(sizes[longer], own)
+        longer = longer[~is_same]
+    places[~is_small], found[~is_small] = -1, 0
+    return found.astype(np.int64), places
+
+
+def _scaled_singles(sizes: Reals, places: I64) -> tuple[Reals, Mask]:
+    """Round FLOATs to `places`; return the digits, and whether they are read as the same FLOAT."""
+    scales = _SCALES.take(places)
+    integer = np.rint(sizes * scales)  # Scaling a FLOAT is exact.
+    again = integer / scales
+    is_same = again.astype(np.float32) == sizes
+    return integer, is_same & ((again.view(np.uint64) & _BEHIND_SINGLE) != _HALF_OF_SINGLE)
 
 
 def positional(formatted: str) -> str:

@@ -21,6 +21,11 @@ def digits(numbers: I64 | U64, width: int) -> U8:
     return rows.view(np.uint8)[:, 4 * groups - width :]
 
 
+def integer_texts(numbers: I64 | U64) -> ByteStrings:
+    """Format a batch of signed or unsigned integers as decimal text."""
+    return number_texts(np.abs(numbers).view(np.uint64), numbers < 0)
+
+
 def number_texts(
     integers: U64, is_negative: Mask, fractions: I64 | None = None, places: I64 | int = 0
 ) -> ByteStrings:

@@ -29,7 +29,10 @@ from bkctl.tidb.values.float_text import positional, scientific
 
 OBJECT, ARRAY, LITERAL, INT, UINT, REAL = 1, 3, 4, 9, 10, 11
 TEXT, _OPAQUE, _DATE, _DATETIME, _TIMESTAMP, _TIME = 12, 13, 14, 15, 16, 17
+TIMES = _DATE, _DATETIME, _TIMESTAMP, _TIME
 LITERALS = ("null", "true", "false")
+LEAST_PLAIN, MOST_PLAIN = 1e-6, 1e21
+"""The range of the numbers that are written without an exponent."""
 _NAME = struct.Struct("<IH")
 _KNOWN_NAMES, _MOST_KNOWN = 1024, 4096
 _COUNT, _MEMBER = struct.Struct("<I"), struct.Struct("<BI")
@@ -61,7 +64,7 @@ class TypedValue(NamedTuple):
 def json_text(stored: bytes) -> str:
     """Convert TiDB's binary JSON to text as TiDB displays it; raise CorruptionError if invalid."""
     try:
-        return _Document(stored, _FIXED).text()
+        return _Document(stored, FIXED).text()
     except (IndexError, struct.error, UnicodeDecodeError):
         raise CorruptionError(
             "a stored JSON value is corrupt: the JSON document is truncated"
@@ -76,11 +79,11 @@ def json_for_loading(stored: bytes) -> tuple[str, list[TypedValue]]:
     Raise CorruptionError if the document is invalid.
     """
     try:
-        document = _Document(stored, _FIXED_FOR_LOADING)
+        document = _Document(stored, FIXED_FOR_LOADING)
         text = document.text()
         if not document.has_typed_values:
             return text, []
-        return text, list(_Document(stored, _FIXED).typed_values())
+        return text, list(_Document(stored, FIXED).typed_values())
     except (IndexError, struct.error, UnicodeDecodeError):
         raise CorruptionError(
             "a stored JSON value is corrupt: the JSON document is truncated"
@@ -101,7 +104,7 @@ def _opaque_expression(kind: int, value: bytes) -> str:
 def real_text(number: float) -> str:
     """Format a float as a JSON number, with the fewest digits that identify it."""
     output = repr(number)
-    if 1e-6 <= abs(number) < 1e21 or not number:
+    if LEAST_PLAIN <= abs(number) < MOST_PLAIN or not number:
         return positional(output)
     if "n" in output:
         raise CorruptionError(
@@ -193,7 +196,7 @@ class _Document:
         output: list[str] = []
         for prefix, (own, place) in zip(before, _MEMBER.iter_unpack(members), strict=False):
             if own == TEXT:
-                output.append(f'{prefix}"{_escaped(self._text(at + place))}"')
+                output.append(f'{prefix}"{escaped(self._text(at + place))}"')
             elif own == LITERAL:
                 output.append(prefix + LITERALS[place & 0xFF])
             elif own in (OBJECT, ARRAY):
@@ -220,7 +223,7 @@ class _Document:
         if (read := self._fixed.get(kind)) is not None:
             return read(self._data, at)
         if kind == TEXT:
-            return f'"{_escaped(self._text(at))}"'
+            return f'"{escaped(self._text(at))}"'
         if kind == _OPAQUE:
             encoded = base64.b64encode(self._text(at + 1)).decode()
             return f'"base64:type{self._data[at]}:{encoded}"'
@@ -257,11 +260,11 @@ def _names_in(places: bytes, text: bytes) -> tuple[str, ...]:
                 "a stored JSON value is corrupt: the JSON document has an invalid key offset, so "
                 "its keys cannot be read"
             )
-        named.append(f', "{_escaped(text[begin - first :][:size])}": ')
+        named.append(f', "{escaped(text[begin - first :][:size])}": ')
     return ("{" + named[0][2:], *named[1:])
 
 
-def _escaped(text: bytes) -> str:
+def escaped(text: bytes) -> str:
     """Return a string escaped for JSON, without the surrounding quotes."""
     output = text.decode(errors="surrogateescape")
     if output.isprintable() and '"' not in output and "\\" not in output:
@@ -299,7 +302,7 @@ def _time(data: bytes, at: int) -> str:
     return f'"{sign}{second // 3600:02}:{second // 60 % 60:02}:{second % 60:02}.{micros:06}"'
 
 
-_FIXED: dict[int, Callable[[bytes, int], str]] = {
+FIXED: dict[int, Callable[[bytes, int], str]] = {
     INT: lambda data, at: str(_INT64.unpack_from(data, at)[0]),
     UINT: lambda data, at: str(_UINT64.unpack_from(data, at)[0]),
     REAL: lambda data, at: real_text(_DOUBLE.unpack_from(data, at)[0]),
@@ -311,4 +314,4 @@ _FIXED: dict[int, Callable[[bytes, int], str]] = {
 }
 """The formatters for the types that have a fixed size."""
 
-_FIXED_FOR_LOADING = _FIXED | {REAL: _real_with_point}
+FIXED_FOR_LOADING = FIXED | {REAL: _real_with_point}

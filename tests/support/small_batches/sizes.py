@@ -140,7 +140,8 @@ store.snapshot.wal_copies _FILTERED_FROM _YIELDING_FROM _SPACE_CHECK_BYTES:4096
 store.snapshot.wal_filtering _HELD_BYTES:256
 store.titan.blob_file _NEAR _MAX_STRETCH:256
 store.titan.blobs _OPEN_FILES _FETCH_BYTES:256 _FETCH_ROWS:2
-tidb.values.decode_column _FEW
+tidb.values.decode_column _FEW _VECTOR_BYTES:256
+tidb.values.json_column _PIECE_BYTES:1024 _FEW_BYTES
 ui.reports.pair_lines _FEW
 ui.reports.plans _BATCH_ROWS
 ui.terminal.output _PIECES
