@@ -13,14 +13,21 @@ import argparse
 import json
 import shutil
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
-import psutil
-
 from examples.benchmark.shopgen import COLUMNS, write_shop
 from tests.integration import uneven_workload
+from tests.integration.benchmark_meter import (
+    BACKUP_THREADS,
+    CONTROL,
+    HOSTS,
+    WALL,
+    Meter,
+    probe_variables,
+)
 from tests.integration.benchmark_stores import TIKV, import_tables
 from tests.integration.benchmark_tools import (
     CHECKED,
@@ -37,8 +44,11 @@ from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import compact
 from tests.integration.programs import Release
 
-UPDATED_PERCENT, IDLE_SECONDS = 8, 2
-SETTINGS = Settings(tikv=f'{TIKV}\nstorage.block-cache.capacity = "2GB"\nbackup.num-threads = 2')
+UPDATED_PERCENT, IDLE_SECONDS = 8, 1
+# Auto-tune allows as many backup threads as there are wholly idle cores, which is one of two if
+# any other thread has run. A thread also claims `batch-size` Regions at once, by default eight.
+BOTH_CORES = "backup.num-threads = 2\nbackup.enable-auto-tune = false\nbackup.batch-size = 1"
+SETTINGS = Settings(tikv=f'{TIKV}\nstorage.block-cache.capacity = "2GB"\n{BOTH_CORES}')
 # The first two updates change an index. The last number is the orders for each ID.
 CHANGES = (
     ("customers", "id", "name = REVERSE(name)", 4),
@@ -46,21 +56,31 @@ CHANGES = (
     ("order_lines", "order_id", "price = price + 1", 1),
 )
 FOLDERS = {"bkctl": "bkctl", UNCONFIRMED: "unconfirmed", FLUSHING: "flushed"}
-samples, shares = defaultdict(list), defaultdict(list)
+STAGE_COLUMNS = (
+    "Operation | Tool | Stage | Wall s | CPU s: control | Hosts | TiKV | Of that, backup threads | "
+    "PD and TiDB | MB read: control | Hosts | Reads | Requests to the cluster"
+)
+samples, shares, idle_loads = (defaultdict(list) for _ in range(3))
+stage_rows = []
 
 
-def update(cluster, orders, first, percent):
-    """Update `percent` of each table's rows, evenly scattered."""
-    with cluster.sql() as sql:
-        for table, key, change, divisor in CHANGES:
-            count = orders // divisor
-            for start in range(0, count, 200_000):
-                ids = [
-                    n
-                    for n in range(start, min(count, start + 200_000))
-                    if 0 <= n * 37 % 100 - first < percent
-                ]
-                sql.run(f"UPDATE shop.{table} SET {change} WHERE {key} IN %s", ids)
+def update(cluster, orders, first, percent, *, deletes=False):
+    """Update `percent` of each table's rows, evenly scattered. With `deletes`, delete a tenth."""
+
+    def change_table(table, key, change, divisor):
+        count = orders // divisor
+        ids = [n for n in range(count) if 0 <= n * 37 % 100 - first < percent]
+        statements = {f"UPDATE shop.{table} SET {change}": ids}
+        if deletes:
+            statements[f"DELETE FROM shop.{table}"] = ids[::10]
+            del ids[::10]
+        with cluster.sql() as sql:
+            for statement, own in statements.items():
+                for start in range(0, len(own), 2000):
+                    sql.run(f"{statement} WHERE {key} IN %s", own[start : start + 2000])
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(lambda each: change_table(*each), CHANGES))
 
 
 def totals(cluster):
@@ -69,23 +89,53 @@ def totals(cluster):
         return [tuple(sql.run(f"ADMIN CHECKSUM TABLE shop.{each}")[0][3:]) for each in COLUMNS]
 
 
-def measure(operation, tool, cluster, *commands):
-    """Record the commands' wall time, and their and the servers' CPU time without the idle load."""
-
-    def servers():
-        return sum(sum(psutil.Process(e.pid).cpu_times()[:2]) for e in cluster._processes.values())
-
-    idle, quiet = 1.0, 0.25
-    while idle > (quiet := quiet + 0.05):
-        before = servers()
+def idle_load(meter, servers):
+    """Wait until the servers are quiet, and return each one's usual CPU seconds in a second."""
+    load, quiet = {"": 1.0}, 0.25
+    while sum(load.values()) > (quiet := quiet + 0.05):
+        before = meter.seconds()
         time.sleep(IDLE_SECONDS)
-        idle = (servers() - before) / IDLE_SECONDS
-    before, runs = servers(), [run_tool(tool, cluster, words) for words in commands]
-    wall = sum(each.wall for each in runs)
-    added = servers() - before - idle * wall
-    samples[operation, tool].append((wall, sum(each.cpu for each in runs) + added, added))
-    _, cpu, _ = samples[operation, tool][-1]
-    print(f"{operation}, {tool}: {wall:.2f} s, {cpu:.2f} CPU s, {added:.2f} of servers", flush=True)
+        now = meter.seconds()
+        load = {each: (now[each] - before[each]) / IDLE_SECONDS for each in servers}
+    for name, rate in load.items():
+        idle_loads[name].append(rate)
+    return {name: median(idle_loads[name]) for name in servers}
+
+
+def measure(operation, tool, cluster, *commands, program=None):
+    """Record the commands' wall time, and all CPU time but the servers' idle load, by stage."""
+    servers = {name: each.pid for name, each in cluster._processes.items()}
+    meter, variables = Meter(cluster.home, servers), probe_variables(cluster.home)
+    idle, total = idle_load(meter, servers), Counter()
+    with meter.running() as runs:
+        runs += [run_tool(tool, cluster, words, program, variables) for words in commands]
+    for stage, seconds in meter.stages.items():
+        seconds.subtract({name: rate * seconds[WALL] for name, rate in idle.items()})
+        total.update(seconds)
+        stage_rows.append(f"| {operation} | {tool} | {describe_stage(meter, stage, servers)} |")
+        print(stage_rows[-1])
+    wall, added = sum(each.wall for each in runs), sum(total[name] for name in servers)
+    samples[operation, tool].append((wall, total[CONTROL] + total[HOSTS] + added, added))
+    if not is_br(tool) and commands[0][0] == "backup":
+        report = json.loads(runs[0].stdout)
+        found = report.get("confirmation", {})
+        if found:
+            shares[operation, tool].append(
+                found["changes_share" if report["start_ts"] else "share"] or 0
+            )
+        print(f"{report['total_kvs']} pairs, {report['total_bytes']} bytes; confirmation: {found}")
+    for each in (tool, *(e for o, e in samples if o == operation and is_br(tool) and not is_br(e))):
+        print(table_row(operation, each), flush=True)
+
+
+def describe_stage(meter, stage, servers):
+    seconds, reads, requests = meter.stages[stage], meter.reads[stage], meter.requests[stage]
+    tikv = sum(seconds[name] for name in servers if name.startswith("tikv"))
+    others = sum(seconds[name] for name in servers) - tikv
+    figures = seconds[WALL], seconds[CONTROL], seconds[HOSTS], tikv, seconds[BACKUP_THREADS], others
+    cells = (f"{each:z.1f}" for each in (*figures, reads[CONTROL] / 1e6, reads[HOSTS] / 1e6))
+    sent = ", ".join(f"{count} {name}" for name, count in requests.most_common())
+    return " | ".join((stage, *cells, str(reads["calls"]), sent))
 
 
 def back_up(cluster, folder, number, operation, name, since=0, *, flushes=False):
@@ -106,11 +156,6 @@ def back_up(cluster, folder, number, operation, name, since=0, *, flushes=False)
             how = "--name", name, "--incremental", *jobs
             words = *cluster.db_options, "--storage", folder / FOLDERS[tool], *how
         measure(operation, tool, cluster, ("backup", *words))
-        if tool in ("bkctl", FLUSHING):
-            report = json.loads((folder / FOLDERS[tool] / name / "report.json").read_text())
-            share = report["confirmation"].get("changes_share" if since else "share") or 0
-            shares[operation, tool].append(share)
-            print(f"  confirmed: {share:.0%}", flush=True)
     return now
 
 
@@ -173,20 +218,25 @@ def compare_loaded(directory, size, rounds):
             back_up(*each, "Incremental of three stores", "first", since, flushes=is_last)
 
 
+def table_row(operation, tool):
+    rounds = samples[operation, tool]
+    cells = [
+        f"{median(e):.1f}" + f" ({min(e):.1f}-{max(e):.1f})" * (len(e) > 1)
+        for e in zip(*rounds, strict=True)
+    ]
+    cells.append(f"{median(own):.2%}" if (own := shares[operation, tool]) else "")
+    for peer in (samples.get((operation, each)) for each in ("br", CHECKED)):
+        for at in (0, 1):
+            ratio = peer and median(e[at] for e in rounds) / median(e[at] for e in peer)
+            cells.append(f"{ratio:.2f}" if peer and not is_br(tool) else "")
+    return f"| {' | '.join((operation, tool, *cells))} |"
+
+
 def print_table():
-    ratios = "Wall / br's | Wall / br --checksum's"
+    ratios = "Wall / br's | CPU / br's | Wall / br --checksum's | CPU / br --checksum's"
     print(f"| Operation | Tool | Wall s | CPU s | Of that, the servers' | Confirmed | {ratios} |")
-    print("|---|---|---:|---:|---:|---:|---:|---:|")
-    walls = {names: median(each[0] for each in rounds) for names, rounds in samples.items()}
-    for (operation, tool), rounds in samples.items():
-        cells = [
-            f"{median(e):.1f}" + f" ({min(e):.1f}-{max(e):.1f})" * (len(e) > 1)
-            for e in zip(*rounds, strict=True)
-        ]
-        cells.append(f"{median(own):.0%}" if (own := shares[operation, tool]) else "")
-        for peer in (walls.get((operation, each)) for each in ("br", CHECKED)):
-            cells.append(f"{walls[operation, tool] / peer:.2f}" if peer and not is_br(tool) else "")
-        print("|", " | ".join((operation, tool, *cells)), "|")
+    print("|---|---|" + "---:|" * 8, *(table_row(*names) for names in samples), sep="\n")
+    print(f"\n| {STAGE_COLUMNS} |", "|---|---|---|" + "---:|" * 9 + "---|", *stage_rows, sep="\n")
 
 
 def main():

@@ -28,11 +28,10 @@ from pathlib import Path
 from statistics import mean
 
 from bkctl.bench.measure import run_bkctl
-from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlServer
 from examples.benchmark.tpcc_workload import Workload
 from tests.integration.cluster import Cluster, Settings
-from tests.integration.maintenance import advance_safe_point
+from tests.integration.maintenance import advance_safe_point, expire_holds
 from tests.integration.programs import Release
 from tests.storage.servers import gcs_server
 
@@ -124,13 +123,6 @@ def live_a_day(cluster, dice):
                 "UPDATE skewed.t SET k = RAND() * 1e9, c = HEX(RANDOM_BYTES(48)) WHERE id IN %s",
                 ids,
             )
-
-
-def expire_holds(cluster, before):
-    with PdClient(cluster.pd) as pd:
-        for each in cluster.ask_pd("gc/safepoint")["service_gc_safe_points"]:
-            if each["service_id"].startswith("bkctl") and each["safe_point"] < before:
-                pd.hold_gc(each["service_id"], 0, 0)
 
 
 class Schedule:

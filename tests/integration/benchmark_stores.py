@@ -12,6 +12,7 @@ one TiKV store in DIR:
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from examples.benchmark.shopgen import COLUMNS, write_shop
@@ -47,15 +48,25 @@ def write(directory):
         subprocess.run(command, cwd=directory, check=True)
 
 
-def import_tables(cluster):
+def import_tables(cluster, splits=()):
+    """Create the tables, run the statements `splits`, and import two tables at a time."""
+
+    def load(table):
+        with cluster.sql() as sql:
+            rows = cluster.home.parent / "csv" / f"shop.{table}.0.csv"
+            options = "checksum_table = 'off', thread = 1"
+            sql.run(f"IMPORT INTO shop.{table} FROM %s WITH {options}", str(rows))
+
     with cluster.sql() as sql:
         for setting in ("tidb_enable_auto_analyze", "tidb_gc_enable"):
             sql.run(f"SET GLOBAL {setting} = OFF")
         sql.run("CREATE DATABASE shop")
         for table, columns in COLUMNS.items():
             sql.run(f"CREATE TABLE shop.{table} ({columns})")
-            rows = cluster.home.parent / "csv" / f"shop.{table}.0.csv"
-            sql.run(f"IMPORT INTO shop.{table} FROM %s WITH checksum_table = 'off'", str(rows))
+        for statement in splits:
+            sql.run(statement)
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(load, COLUMNS))
 
 
 if __name__ == "__main__":

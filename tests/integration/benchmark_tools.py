@@ -16,14 +16,15 @@ def is_br(tool):
     return tool in ("br", CHECKED)
 
 
-def run_tool(tool, cluster, words, program=None):
+def run_tool(tool, cluster, words, program=None, variables=None):
     """Run a tool, whose name ends with its options, or else `program` in place of bkctl."""
     words, home = [*words, "--pd", cluster.pd], cluster.home
     if is_br(tool):
         words += [f"--checksum={str(tool == CHECKED).lower()}", "--log-file", home / "br.log"]
         return run_measured("br", [cluster.release.program("br"), *words], home)
     options = [] if program else tool.split()[1:]
-    return run_bkctl([*words, *options], home, program, {"XDG_STATE_HOME": str(home)})
+    variables = {"XDG_STATE_HOME": str(home), **(variables or {})}
+    return run_bkctl([*words, *options], home, program, variables)
 
 
 def in_turn(number, *tools):

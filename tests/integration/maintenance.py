@@ -10,7 +10,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.codec.varint import encode_uvarint
 from tests.integration.cluster import Cluster
 
-_KV_DB, _FORCE_BOTTOMMOST = 1, 1
+_KV_DB, _SKIP_BOTTOMMOST, _FORCE_BOTTOMMOST, _THREADS = 1, 0, 1, 2
 
 
 def flush(cluster: Cluster) -> None:
@@ -21,12 +21,24 @@ def flush(cluster: Cluster) -> None:
             _call(cluster.address(name), "/debugpb.Debug/Compact", request)
 
 
-def compact(cluster: Cluster) -> None:
-    """Flush and compact all stores, as `tikv-ctl compact` does."""
+def compact(cluster: Cluster, start: bytes = b"", end: bytes = b"", *, forces: bool = True) -> None:
+    """Flush and compact all stores between two data keys, as `tikv-ctl compact` does.
+
+    Without `forces`, a file of the last level is rewritten only if newer records join it.
+    """
     for name in cluster.store_names:
         for family in (b"write", b"default"):
-            request = _message({1: _KV_DB, 2: family, 5: 1, 6: _FORCE_BOTTOMMOST})
+            how = {5: _THREADS, 6: _FORCE_BOTTOMMOST if forces else _SKIP_BOTTOMMOST}
+            request = _message({1: _KV_DB, 2: family, 3: start, 4: end, **how})
             _call(cluster.address(name), "/debugpb.Debug/Compact", request)
+
+
+def expire_holds(cluster: Cluster, before: int = 1 << 63) -> None:
+    """Remove the service safe points below a TSO, but GC's own, as if their time had passed."""
+    with PdClient(cluster.pd) as pd:
+        for each in cluster.ask_pd("gc/safepoint")["service_gc_safe_points"] or ():
+            if each["service_id"] != "gc_worker" and each["safe_point"] < before:
+                pd.hold_gc(each["service_id"], 0, 0)
 
 
 def advance_safe_point(cluster: Cluster, *, obeys_holds: bool = False) -> int:
