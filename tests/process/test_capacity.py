@@ -37,3 +37,40 @@ def test_limits(tmp_path, monkeypatch, own, files, cores, workers):
     assert capacity.cores() == cores
     assert tuple(worker_count(default, is_in_use=each) for each in (False, True)) == workers
     assert worker_count(FetchSettings(jobs=7), is_in_use=True) == 7
+
+
+@pytest.mark.parametrize(
+    ("own", "files", "free"),
+    [
+        ("", {}, 9 << 10),
+        ("0::/a", {"a/memory.max": "max", "a/memory.current": 500}, 9 << 10),
+        ("0::/a/b", {"a/memory.max": 900, "a/memory.current": 500}, 400),
+        ("0::/", {"memory.max": 900, "memory.high": 400, "memory.current": 500}, 0),
+        (
+            "0::/",
+            {"memory.max": 900, "memory.current": 900}
+            | {"memory.stat": "file 700\ninactive_file 200\nactive_file 100"},
+            300,
+        ),
+        (
+            V1,
+            {"memory/memory.limit_in_bytes": 900, "memory/memory.usage_in_bytes": 800}
+            | {"memory/memory.stat": "inactive_file 1\ntotal_inactive_file 200"},
+            300,
+        ),
+    ],
+)
+def test_free_memory_is_the_least_of_the_host_and_the_cgroups(
+    tmp_path, monkeypatch, own, files, free
+):
+    for name, content in {
+        "own": own,
+        "info": "MemFree: 1 kB\nMemAvailable:  9 kB",
+        **files,
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{content}\n")
+    monkeypatch.setattr(capacity, "_OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(capacity, "_GROUPS", tmp_path)
+    monkeypatch.setattr(capacity, "_MEMORY_INFO", tmp_path / "info")
+    assert capacity.free_memory() == free

@@ -135,8 +135,8 @@ Jobs = Annotated[
         metavar="N",
         min=1,
         help=(
-            "Number of worker processes. Default: half the CPU cores, but from 1 to 8. A value "
-            "above 4 per core is lowered to that limit."
+            "Number of worker processes. Default: half the CPU cores, but from 1 to 8, and at most "
+            "one per GiB of free memory. A value above 4 per core is lowered to that limit."
         ),
     ),
 ]

@@ -361,7 +361,8 @@ def with_target_hosts(
     if (pd := pd or remote.topology.pd) is None:
         raise UsageError(f"{remote.topology.path} lists no PD; specify the cluster's --pd")
     tls = with_tiup_certificates(remote.topology, options.tls)
-    return replace(options, cluster=replace(options.cluster, pd=pd), tls=tls), remote
+    options = replace(options, cluster=replace(options.cluster, pd=pd), tls=tls)
+    return options, replace(remote, is_target=True)
 
 
 def restore_window(keys: KeysOfKeyspace, request: RestoreRequest) -> tuple[bytes, bytes]:

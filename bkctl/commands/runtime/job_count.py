@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from bkctl.commands.framework.declare import notify
-from bkctl.process.capacity import cores
+from bkctl.process.capacity import cores, default_workers, free_memory
 from bkctl.process.events import Listener, Listeners
 from bkctl.verdict.notice import routine
 
-MAX_DEFAULT_JOBS = 8
 JOBS_PER_CORE = 4
 """More workers per core than this only compete for memory and CPU time."""
 
 
 def default_jobs() -> int:
-    """Return the default number of workers: half the usable CPU cores, from 1 to 8."""
-    return max(1, min(MAX_DEFAULT_JOBS, cores() // 2))
+    """Return the default number of workers on this machine."""
+    return default_workers(cores(), free_memory())
 
 
 def bounded_jobs(requested_jobs: int | None, default: int | None = None) -> int:

@@ -55,7 +55,7 @@ class DeploymentRequest(Struct, frozen=True):
     """The workers to start.
 
     - `required_modules`: the optional Python modules that the hosts need for this run.
-    - `resources`: returns the Dask resources of a host's worker, given the host and its core count.
+    - `resources`: returns the Dask resources of a host's worker, given the host and its greeting.
     - `environment`: environment variables for the workers.
     - `relay`: the server through which the workers can reach directories on this machine.
     - `access`: the proxy and other settings that the workers may need for buckets.
@@ -64,7 +64,7 @@ class DeploymentRequest(Struct, frozen=True):
     hosts: Sequence[Host]
     ssh: SshClient
     required_modules: Sequence[str]
-    resources: Callable[[Host, int], dict[str, int]]
+    resources: Callable[[Host, Greeting], dict[str, int]]
     environment: Mapping[str, str]
     work_dir: Path | None
     relay: RelayServer
@@ -204,7 +204,7 @@ class _Session:
                 credentials,
                 scheduler.get_port(),
                 contact.get_port(),
-                request.resources(self.host, self.greeting.cores),
+                request.resources(self.host, self.greeting),
                 {**request.environment, RELAY_VARIABLE: request.relay.access_at(relay.get_port())},
                 None if request.work_dir is None else str(request.work_dir),
                 with_tunnels(request.access, ports),

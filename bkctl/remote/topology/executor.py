@@ -12,6 +12,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
+from bkctl.process.capacity import default_workers
 from bkctl.process.threads import Threads
 from bkctl.raft.histories import OldDisk
 from bkctl.raft.stores import Stores
@@ -23,6 +24,7 @@ from bkctl.remote.dask.remote import RemoteAgent, close_agents, for_agent
 from bkctl.remote.dask.scheduler import RESOURCE, Scheduler, WorkerLostError, import_dask
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.remote.topology.login import Login
+from bkctl.remote.topology.protocol import Greeting
 from bkctl.remote.topology.storage_access import storage_access
 from bkctl.remote.topology.topology_file import Host, Instance, Topology
 from bkctl.storage.relay import RelayServer
@@ -40,15 +42,14 @@ _VARIABLES_BY_SCHEME = {
     "AZURE_CLIENT_SECRET AZURE_TENANT_ID AZURE_ENCRYPTION_KEY",
 }
 _GRACE_SECONDS = 3.0
-_MAX_DEFAULT_JOBS = 8
 
 
 class RemoteCluster(Struct, frozen=True):
     """A TiUP cluster whose stores are read on their own hosts.
 
-    `jobs` is the number of worker processes per store. If it is None, a host's stores share a
-    quarter of its CPU cores, which leaves the rest to TiKV. The functions in `if_running` are
-    called once, when an opened store turns out to have a running TiKV.
+    `jobs` is the number of worker processes per store, or None for the default. A cluster that
+    `is_target` receives a restore. The functions in `if_running` are called once, when an opened
+    store turns out to have a running TiKV.
     """
 
     topology: Topology
@@ -56,6 +57,20 @@ class RemoteCluster(Struct, frozen=True):
     jobs: int | None = None
     work_dir: Path | None = None
     if_running: list[Callable[[], None]] = field(default_factory=list)
+    is_target: bool = False
+
+    def jobs_on(self, host: Greeting, stores: int) -> int:
+        """Return the number of workers for each of a host's `stores`.
+
+        A low priority does not count between cgroups, such as TiKV's and an SSH session's. So by
+        default, workers take over a quarter of the cores only if those are idle, as br's threads
+        do. In a restore, TiKV needs the rest to take in the files.
+        """
+        if self.jobs:
+            return min(self.jobs, 4 * host.cores)
+        idle = 0 if self.is_target else round(host.cores - host.load)
+        spare = max(host.cores // 4, idle) // stores
+        return max(1, min(spare, default_workers(host.cores, host.free_memory, stores)))
 
     @property
     def paths(self) -> list[Path]:
@@ -235,9 +250,8 @@ def topology_executor(
     pairs = [(host, instance) for host in hosts for instance in host.instances]
     stores = {pair: _store(number, *pair) for number, pair in enumerate(pairs, 1)}
 
-    def resources(host: Host, cores: int) -> dict[str, int]:
-        default = min(_MAX_DEFAULT_JOBS, cores // 4 // len(host.instances))
-        jobs = max(1, min(cluster.jobs or default, 4 * cores))
+    def resources(host: Host, greeting: Greeting) -> dict[str, int]:
+        jobs = cluster.jobs_on(greeting, len(host.instances))
         return {f"{RESOURCE}{stores[host, each].id}": jobs for each in host.instances}
 
     modules = [name for each in schemes for name in _MODULES_BY_SCHEME.get(each, ())]

@@ -21,7 +21,7 @@ from typing import Any
 from msgspec import json
 
 from bkctl.errors import BkctlError
-from bkctl.process.capacity import cores
+from bkctl.process.capacity import cores, free_memory
 from bkctl.process.folders import PrivateFolder
 from bkctl.remote.topology import protocol
 from bkctl.remote.topology.host_access import set_up_access
@@ -39,7 +39,8 @@ def main(required_modules: Sequence[str]) -> int:
     missing = tuple(name for name in required_modules if not _is_installed(name))
     with socket.socket() as reservation:
         reservation.bind((LOOPBACK, 0))
-        greeting = Greeting(cores(), reservation.getsockname()[1], missing, sys.executable)
+        port, load = reservation.getsockname()[1], os.getloadavg()[0]
+        greeting = Greeting(cores(), load, free_memory(), port, missing, sys.executable)
         _reply(json.encode(greeting).decode())
         line = _read_line()
     if not line:

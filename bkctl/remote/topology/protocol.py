@@ -29,12 +29,15 @@ class Greeting(Struct, frozen=True):
     """A host's description of itself.
 
     - `cores`: the number of usable CPU cores.
+    - `load`, `free_memory`: the last minute's load average, and the bytes that workers can take.
     - `port`: the loopback port on which its Dask worker will listen.
     - `missing_modules`: those of the required Python modules that are not installed.
     - `python`: the path of the interpreter that runs bkctl.
     """
 
     cores: int
+    load: float
+    free_memory: int
     port: int
     missing_modules: tuple[str, ...]
     python: str

@@ -163,7 +163,10 @@ def test_default_jobs_are_half_of_the_cores(
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(cores)), raising=False)
     monkeypatch.setattr("bkctl.process.capacity._groups", lambda controller: ())
+    monkeypatch.setattr("bkctl.commands.runtime.job_count.free_memory", lambda: 8 << 30)
     assert default_jobs() == jobs
+    monkeypatch.setattr("bkctl.commands.runtime.job_count.free_memory", lambda: 2 << 30)
+    assert default_jobs() == min(jobs, 2)
 
 
 def test_region_map_none_is_one_region_over_all_keys() -> None:
