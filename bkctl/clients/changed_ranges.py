@@ -8,6 +8,10 @@ threads, which TiKV throttles when it is busy. Each thread builds a Region's fil
 A response is complete for its keys: it comes from one snapshot, and a lock that could hide a commit
 is an error, even if other reads may bypass it. Keys that no response covers are requested again.
 
+A store passes over the Regions that it does not lead, and gives one thread up to eight of a range's
+others at a time. Each further range of a request can take another thread. TiKV notices that a
+request was cancelled only when it sends a response, and then starts no further Region.
+
 TiKV's change feed would name the keys, but it leaves out the writes of some DDL, disturbs TiCDC's
 subscriptions when it fails, and has assertions that crash TiKV up to 8.5.3.
 
@@ -21,20 +25,21 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import reduce
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import attrgetter, xor
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from bkctl.clients.checksum import OutOfTimeError
 from bkctl.clients.pd import describe_rpc_error
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.release import BACKUP_PANIC
 from bkctl.clients.tikv import DEADLINE_SECONDS, FINAL_CODES, Services, StoreClient
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.codec.proto import backup_service_pb2, kvrpcpb_pb2
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, CorruptionError
 from bkctl.keys import KeyRange
 from bkctl.process import progress
 from bkctl.process.deadline import RetryCause
@@ -50,6 +55,10 @@ _PACED_RETRY_SECONDS, _PACED_TRY_SECONDS = 15.0, 60.0
 _MOST_LOCK_TRIES = 3
 # A new request to PD costs about as much as passing over this many Regions.
 _MOST_SKIPPED = 256
+# The default of TiKV's backup.batch-size.
+_MOST_REGIONS = 8
+# A paced request should cost TiKV's threads about as much as one large Region does.
+_REQUEST_SECONDS = 2.0
 
 
 class ChangedRange(Struct, frozen=True, gc=False):
@@ -66,12 +75,17 @@ class ChangedRange(Struct, frozen=True, gc=False):
 
 
 class RegionRange(Struct, frozen=True, gc=False):
-    """The part of a key range in one Region. `store_id` is the leader's store, or 0 if unknown."""
+    """The part of a key range in one Region. `store_id` is the leader's store, or 0 if unknown.
+
+    It `joins` the part before it in a list if a request may have one range for both. The keys
+    between them are then safe to read, and other stores lead them.
+    """
 
     start: bytes
     end: bytes
     store_id: int
     region_id: int
+    joins: bool = False
 
 
 class _Answers(Struct):
@@ -191,13 +205,9 @@ class ChangeFinder:
         """
         import grpc
 
-        by_store = defaultdict[int, list[RegionRange]](list)
-        for piece in pieces:
-            by_store[piece.store_id].append(piece)
-        by_store.pop(0, None)
         with contextlib.ExitStack() as stack:
             calls = {}
-            for store_id, own in by_store.items():
+            for store_id, own in _by_store(pieces).items():
                 try:
                     service = self._stores.services_of(store_id).backup
                 except RegionRefusedError as e:
@@ -227,7 +237,7 @@ class ChangeFinder:
             start_version=self._start_ts,
             end_version=self._end_ts,
             storage_backend=backup_service_pb2.StorageBackend(noop=backup_service_pb2.Noop()),
-            sub_ranges=[kvrpcpb_pb2.KeyRange(start_key=p.start, end_key=p.end) for p in pieces],
+            sub_ranges=_sub_ranges(pieces),
         )
 
     def _note(
@@ -250,10 +260,11 @@ class ChangeFinder:
 
 
 class PacedFinder(ChangeFinder):
-    """A finder that asks about one Region at a time, so that TiKV uses one thread for a request.
+    """A finder whose requests have up to eight Regions, and fewer while the answers are slow.
 
-    Each request runs within `turn`, which gets the store's services and ID. Several threads may
-    call `find_in` at once.
+    Each request runs within `turn`, which gets the store's services and ID. If that raises an
+    error, the finder gives up; `is_out_of_time` says whether it was the time limit. Several threads
+    may call `find_in` at once.
     """
 
     def __init__(
@@ -266,25 +277,102 @@ class PacedFinder(ChangeFinder):
     ) -> None:
         super().__init__(stores, start_ts, end_ts, clear_locks, progress.made)
         self._retry_seconds, self._try_seconds = _PACED_RETRY_SECONDS, _PACED_TRY_SECONDS
-        self._turn = turn
+        self._turn, self.is_out_of_time = turn, False
+        self._region_seconds: dict[int, float] = {}
 
-    def by_region(self, ranges: Sequence[KeyRange]) -> Iterator[list[RegionRange]]:
-        """Cut ranges such as `find` takes into the lists that `find_in` needs one request for."""
-        return _by_region(self._pieces(ranges))
+    def groups(self, ranges: Sequence[KeyRange]) -> Iterator[list[RegionRange]]:
+        """Cut ranges such as `find` takes into lists for `find_in`, with few Regions of a store."""
+        waiting: dict[int, list[list[RegionRange]]] = {}
+        joinable: set[int] = set()
+        failure: Exception | None = None
+        reached = b""
+        try:
+            for own in _by_region(self._pieces(ranges)):
+                store_id = own[0].store_id
+                group = waiting.setdefault(store_id, [])
+                if group and store_id in joinable and own[0].start == reached:
+                    # The parts of one Region need their own totals.
+                    own[0] = replace(own[0], joins=group[-1][-1].region_id != own[0].region_id)
+                for piece in own:
+                    if piece.start != reached:  # The keys between may be those of a dropped table.
+                        joinable.clear()
+                    reached = piece.end
+                joinable.add(store_id)
+                group.append(own)
+                if len(group) == _MOST_REGIONS or sum(map(len, group)) >= _BATCH:
+                    yield list(chain.from_iterable(waiting.pop(store_id)))
+        except (ClusterError, CorruptionError) as e:
+            failure = e
+        yield from (list(chain.from_iterable(each)) for each in waiting.values())
+        if failure is not None:
+            raise failure
 
     def _ask(self, pieces: Sequence[RegionRange], answers: _Answers) -> None:
-        for own in _by_region(each for each in pieces if each.store_id):
+        for store_id, own in _by_store(pieces).items():
             try:
-                services = self._stores.services_of(own[0].store_id)
+                self._ask_store(store_id, own, answers)
             except RegionRefusedError as e:
                 answers.problem = str(e)
-                continue
-            queued_at, known = time.monotonic(), len(answers.spans)
-            with progress.waiting(), self._turn(services, own[0].store_id) as work:
-                answers.queued += time.monotonic() - queued_at
+            except ClusterError as e:  # The answers so far are still of use.
+                self.is_out_of_time = isinstance(e, OutOfTimeError) and not self.problem
+                self.problem = self.problem or str(e)
+                return
+
+    def _ask_store(self, store_id: int, left: list[RegionRange], answers: _Answers) -> None:
+        seconds = 0.0
+        while left and not self.problem and seconds < self._try_seconds:
+            services = self._stores.services_of(store_id)
+            queued_at, known, locks = time.monotonic(), len(answers.spans), len(answers.locked)
+            with progress.waiting(), self._turn(services, store_id) as work:
+                answers.queued += (sent_at := time.monotonic()) - queued_at
+                own = _first_request(left, self._region_seconds.get(store_id))
                 if not self.problem:
                     super()._ask(own, answers)
+                seconds, left = time.monotonic() - sent_at, left[len(own) :]
                 work.size = sum(each.size for each in answers.spans[known:])
+                if len(answers.spans) > known or len(answers.locked) > locks:
+                    work.scanned_ranges = len(_sub_ranges(own))
+                regions = len({each.region_id for each in own})
+                each_took = seconds * max(1, min(work.scanned_ranges, regions)) / regions
+                # One quick answer says little about the next Regions.
+                before = self._region_seconds.get(store_id, 0.0)
+                self._region_seconds[store_id] = max(each_took, before / 2)
+
+
+def _first_request(pieces: list[RegionRange], region_seconds: float | None) -> list[RegionRange]:
+    """Return the first `pieces` that fit a request, if a Region costs TiKV `region_seconds`.
+
+    While that is unknown, a further Region must need no further thread.
+    """
+    own: list[RegionRange] = []
+    for count, more in enumerate(islice(_by_region(pieces), _MOST_REGIONS), 1):
+        if region_seconds is None:
+            fits = len(more) == 1 and more[0].joins
+        else:
+            fits = count * region_seconds <= _REQUEST_SECONDS
+        if own and not fits:
+            break
+        own += more
+    return own
+
+
+def _sub_ranges(pieces: Iterable[RegionRange]) -> list[kvrpcpb_pb2.KeyRange]:
+    ranges: list[kvrpcpb_pb2.KeyRange] = []
+    for piece in pieces:
+        if piece.joins and ranges:
+            ranges[-1].end_key = piece.end
+        else:
+            ranges.append(kvrpcpb_pb2.KeyRange(start_key=piece.start, end_key=piece.end))
+    return ranges
+
+
+def _by_store(pieces: Iterable[RegionRange]) -> dict[int, list[RegionRange]]:
+    """Return the pieces that have a leader, by its store."""
+    by_store = defaultdict[int, list[RegionRange]](list)
+    for piece in pieces:
+        by_store[piece.store_id].append(piece)
+    by_store.pop(0, None)
+    return by_store
 
 
 def _by_region(pieces: Iterable[RegionRange]) -> Iterator[list[RegionRange]]:
@@ -298,7 +386,8 @@ def _cover(
 ) -> tuple[list[ChangedRange], list[KeyRange]]:
     """Match TiKV's responses `spans` to the requested key ranges `pieces`.
 
-    Return the answered ranges with their counts of changed keys, and the unanswered ranges.
+    Return the answered ranges with their counts of changed keys, and the unanswered ranges. After
+    a merge, a response can reach beyond its piece. Its totals then say nothing, unless they are 0.
     """
     covered, gaps = [], []
     spans = sorted(spans, key=attrgetter("start"), reverse=True)
@@ -306,6 +395,8 @@ def _cover(
         start = piece.start
         while spans and spans[-1].start < piece.end:
             span = spans.pop()
+            if span.keys and (span.start < start or span.end > piece.end):
+                continue
             if start < span.start:
                 gaps.append(KeyRange(start, span.start))
                 start = span.start

@@ -28,6 +28,7 @@ from msgspec import Struct, field
 
 from bkctl.clients.tikv import Services
 from bkctl.codec.proto.debug_service_pb2 import GetMetricsRequest
+from bkctl.process.capacity import backup_threads
 
 MOST_SLOTS = 4
 _FEWEST_CORES = 2.0
@@ -54,6 +55,8 @@ _MOST_READS_PER_SECOND = 4
 _BUSY_RATIO, _BUSY_SECONDS = 0.25, 0.05
 # To see an answer, a thread waits for the GIL about four times, for 5 ms each.
 _MOST_OWN_SECONDS = 0.02
+# About the most bytes of SST files that one of TiKV's threads scans in a second.
+_SCAN_RATE = 256 << 20
 
 
 class Pacing(Struct, frozen=True):
@@ -69,11 +72,16 @@ class Pacing(Struct, frozen=True):
 
 
 class Work(Struct):
-    """What a request has cost: the bytes that TiKV read, and its own times if it reports them."""
+    """What a request has cost: the bytes that TiKV read, and its own times if it reports them.
+
+    A backup request has `scanned_ranges`, each of which can take a thread. Its answer shows only
+    the changes, and not the older records that TiKV has passed over, so its time stands for those.
+    """
 
     size: int = 0
     seconds: float | None = None
     queued_seconds: float = 0.0
+    scanned_ranges: int = 0
 
     @property
     def has_waited(self) -> bool:
@@ -270,8 +278,12 @@ class StorePace:
             budget = min(budget, self._pacing.core_share * _FEWEST_CORES)
         slots = max(self.slots, len(self._taken))  # Some may remain from an idle time.
         seconds = took if work.seconds is None else min(took, work.seconds + work.queued_seconds)
+        size: float = work.size
+        if work.scanned_ranges:
+            seconds *= min(work.scanned_ranges, backup_threads(self.cores))
+            size = max(size, seconds * _SCAN_RATE)
         for_cores = seconds * slots / budget if budget else 0.0
-        return max(took, for_cores, slots * work.size / limit if limit else 0.0)
+        return max(took, for_cores, slots * size / limit if limit else 0.0)
 
 
 def _counts_in(metrics: str) -> _Counts | None:

@@ -117,11 +117,11 @@ class ChangeQuery:
         return self._problem if left else ""
 
     def ask(self, ranges: Sequence[KeyRange]) -> None:
-        """Ask about ascending, disjoint ranges, one Region at a time. No failure is raised."""
+        """Ask about ascending, disjoint ranges, a few Regions at a time. No failure is raised."""
         queues: StoreQueues[list[RegionRange]] = StoreQueues()
         cursor = first_cursor(self._start_ts)
         try:
-            for own in self._regions.by_region(ranges):
+            for own in self._regions.groups(ranges):
                 self._check()
                 if (store := own[0].store_id) not in self._finders:
                     self._finders[store] = self._cluster.changes_since(self._start_ts)
@@ -170,10 +170,12 @@ class ChangeQuery:
         except (ClusterError, CorruptionError) as e:
             self._problem = finder.problem = str(e)
             return
-        if finder.problem and any(each.keys is None for each in found):
-            self._problem = finder.problem
-            return
-        self._totals.answered += KeySet.of(KeyRange(each.start, each.end) for each in own).ranges
+        answered = KeySet.of(KeyRange(each.start, each.end) for each in own)
+        if finder.problem and (failed := [each for each in found if each.keys is None]):
+            self._problem = self._problem if finder.is_out_of_time else finder.problem
+            answered -= KeySet.of(KeyRange(each.start, each.end) for each in failed)
+            found = [each for each in found if each.keys is not None]
+        self._totals.answered += answered.ranges
         for each in found:
             sums = None if each.keys is None else Sums(each.crc64xor, each.keys, each.size)
             self._totals.changed[KeyRange(each.start, each.end)] = sums

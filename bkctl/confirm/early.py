@@ -23,6 +23,7 @@ from bkctl.process import progress
 
 EarlyAnswers = dict[bytes, tuple[KeySet, Sums]]
 """Keys and their sums, by their first key."""
+_MOST_UNCHANGED = 128
 
 
 class EarlyRequests(ABC):
@@ -74,16 +75,27 @@ class EarlyRequests(ABC):
 
 
 class EarlyTotals(EarlyRequests):
-    """Fills `totals` with the changes since `start_ts`, for an incremental backup."""
+    """Fills `totals` with the changes since `start_ts`, for an incremental backup.
+
+    Ranges without changes wait for one another, so that they can share their requests.
+    """
 
     def __init__(self, access: ClusterAccess, start_ts: int) -> None:
         super().__init__(access)
         self._start_ts, self.totals = start_ts, ChangeTotals()
+        self._unchanged: list[KeyRange] = []
+        self._files: list[KeyRange] = []
 
     def add_range(self, keys: KeyRange, files: Iterable[KeyRange]) -> None:
         with self._news:
-            for each in cut_at(KeySet.of([keys]), files):
-                self.add(each)
+            if own := list(files):
+                self._files += own
+                self.add(keys)
+            else:
+                self._unchanged.append(keys)
+            if len(self._unchanged) >= _MOST_UNCHANGED:
+                while self._unchanged:
+                    self.add(self._unchanged.pop())
 
     def _ask_all(self, cluster: ClusterSnapshot, comparable: KeySet) -> None:
         progress.ignore_this_thread()
@@ -93,7 +105,8 @@ class EarlyTotals(EarlyRequests):
             with self._news:
                 self._news.wait_for(lambda: self._finished or self._is_over)
                 finished, self._finished = self._finished, []
-            query.ask(cut_at(comparable & KeySet.of(finished), finished))
+                files, self._files = self._files, []
+            query.ask(cut_at(comparable & KeySet.of(finished), files))
 
 
 class EarlyChecksums(EarlyRequests):

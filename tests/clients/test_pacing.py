@@ -314,3 +314,10 @@ def test_the_metrics_traffic_does_not_grow_with_the_cluster(stores, clock):
         found = [applications.are_absent(each, store) for each in range(stores)]
     assert all(found)
     assert 300 < len(store.calls) <= 400
+
+
+@pytest.mark.parametrize(("ranges", "threads"), [(1, 1), (3, 3), (20, 4)])
+def test_a_scan_without_changes_counts_for_each_of_its_threads(ranges, threads):
+    work = Work(scanned_ranges=ranges)
+    assert StorePace(Pacing(1 / 8), 8).period(2.0, work) == 2 * threads
+    assert StorePace(Pacing(1 / 8, 32 << 20), 8).period(2.0, work) == 16 * threads

@@ -216,7 +216,7 @@ def test_a_dropped_table_s_changes_need_no_checksum_of_its_neighbor(tmp_path, is
 
 
 @pytest.mark.thorough
-def test_the_user_sees_the_share_and_tikv_gets_one_region_at_a_time(shop, requests):
+def test_the_user_sees_the_share_and_tikv_gets_no_keys_between_the_tables(shop, requests):
     assert night(shop)[0]["confirmation"]["changes_share"] is None
     shop.change()
     words = [each for each in shop.backup_words() if each != "--json"]
@@ -226,7 +226,8 @@ def test_the_user_sees_the_share_and_tikv_gets_one_region_at_a_time(shop, reques
     shown = beside("status", "--storage", shop.repository).stdout
     assert "100% of the newest backup's changes" in shown
     assert requests
-    assert not any(each.start_key < key < each.end_key for each in requests for key in BOUNDS)
+    ranges = [keys for each in requests for keys in each.sub_ranges]
+    assert not any(each.start_key < key < each.end_key for each in ranges for key in BOUNDS)
 
 
 @pytest.mark.thorough
