@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from bkctl.confirm.cluster import ClusterAccess
     from bkctl.confirm.early import EarlyAnswers, EarlyRequests
 
-_PD_SECONDS = 15.0
+# A PD that has answered before the scan gets time to end a short outage.
+_FIRST_PD_SECONDS, _PD_SECONDS, _MOST_CONNECTS = 15.0, 30.0, 3
 # TiDB's minimum for tidb_gc_life_time, less the time for one request.
 _SAFE_FROM_GC_SECONDS = 8 * 60
 
@@ -58,7 +59,7 @@ class Confirmer:
         notify: Notify,
     ) -> None:
         self.request, self._is_cancelled, self._notify = request, is_cancelled, notify
-        self._was_importing = False
+        self._was_importing = self._has_pd = False
         self._early: EarlyAnswers = {}
         self._totals: ChangeTotals | None = None
         self._loads: StoreLoads = {}
@@ -67,7 +68,7 @@ class Confirmer:
             from bkctl.clients.etcd.keys import is_importing
 
             with suppress(ClusterError, UsageError), self._connect() as pd:
-                self._was_importing = is_importing(pd)
+                self._has_pd, self._was_importing = True, is_importing(pd)
 
     @contextmanager
     def during_scan(self, setup: BackupSetup) -> Iterator[Listener]:
@@ -203,19 +204,29 @@ class Confirmer:
     def _connect(self) -> PdClient:
         from bkctl.clients.pd import PdClient
 
-        assert self.request.cluster is not None
-        return PdClient(self.request.cluster.pd, self.request.cluster.tls, seconds=_PD_SECONDS)
+        cluster = self.request.cluster
+        assert cluster is not None
+        seconds = _PD_SECONDS if self._has_pd else _FIRST_PD_SECONDS
+        for _ in range(_MOST_CONNECTS - 1):
+            if self._has_pd and not self._is_cancelled():
+                with suppress(UsageError):  # The last attempt reports it.
+                    return PdClient(cluster.pd, cluster.tls, seconds=seconds)
+        if self._is_cancelled():
+            raise ClusterError("the command was interrupted")
+        return PdClient(cluster.pd, cluster.tls, seconds=seconds)
 
     def _check_gc(self, end_ts: int) -> None:
         """Raise ClusterError unless GC is kept from `end_ts`.
 
         PD's safe point does not tell, because TiDB deletes dropped tables before it advances it.
         """
+        from bkctl.clients.checksum import OutOfTimeError
+
         hold = self.request.gc_hold
         if hold is not None and hold.is_set and hold.protects(end_ts):
             hold.confirm()
         elif time.time() - physical_ms(end_ts) / 1000 > _SAFE_FROM_GC_SECONDS:
-            raise ClusterError("no service safe point holds GC at the end timestamp")
+            raise OutOfTimeError("no service safe point holds GC at the end timestamp")
 
     def _note_corruption(
         self, storage: Storage, base: BaseBackup, own: Sequence[BackupFile], message: str

@@ -172,8 +172,8 @@ def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> 
             with confirmer.during_scan(plan.setup) as early:
                 both = structs.replace(context, listener=Listeners(context.listener, early))
                 scanned = scan_ranges(plan, directory, both)
-            report = structs.replace(confirm(scanned, confirmer, context), pace=pace.pace)
-            with WATCHDOG.finishing():
+            with WATCHDOG.finishing():  # A signal ends the confirmation, but keeps the scan.
+                report = structs.replace(confirm(scanned, confirmer, context), pace=pace.pace)
                 return publish(scanned, report, repository, context.notify)
 
 

@@ -48,9 +48,11 @@ _SOURCE = "external_bkctl_br"
 _MOST_RANGES = 1024
 # TiKV ends a request before the client gives up, so that a retry never runs beside it.
 _TIKV_SECONDS, _CLIENT_SECONDS = 60, 65
-_RETRY_SECONDS = 15.0
+# A short outage, and then the election of new leaders.
+_RETRY_SECONDS = 30.0
 _SHUNNED_SECONDS = 60.0
-_MOST_WASTED_SECONDS = 120.0
+# After failing for so long without an answer in between, the client gives up for good.
+_MOST_WASTED_SECONDS = 240.0
 _POLL_SECONDS = 0.2
 # The rest of TiKV's message can quote keys.
 _FIRST_WORDS = re.compile(r"[\w ]*", re.ASCII)
@@ -98,7 +100,8 @@ class Checksums:
         self._client, self._ts, self._pacing = stores, ts, pacing
         self._resolves_locks, self._check = resolves_locks, check
         self._stores: dict[int, _Store] = {}
-        self._wasted_seconds, self._problem = 0.0, ""
+        self._wasted_seconds, self._failed_at, self._problem = 0.0, 0.0, ""
+        self._failing = threading.Lock()
         self._applications, self._asks_pd_at = Applications(loads), 0.0
 
     def store_of(self, keys: KeySet) -> int:
@@ -146,8 +149,10 @@ class Checksums:
         except OutOfTimeError:
             raise
         except ClusterError as e:
-            self._wasted_seconds += min(_RETRY_SECONDS, time.monotonic() - started_at)
-            self._problem = str(e)
+            with self._failing:  # The time for which several threads have waited counts once.
+                since, self._failed_at = max(started_at, self._failed_at), time.monotonic()
+                self._wasted_seconds += min(_RETRY_SECONDS, self._failed_at - since)
+                self._problem = str(e)
             raise
         except CorruptionError as e:  # It must not pass for a fault of the caller's own data.
             raise ClusterError(f"the cluster's answer cannot be decoded: {e}") from None

@@ -1,15 +1,15 @@
 """Have TiKV confirm a backup before it is published.
 
-1. total     an incremental backup's changes, and compare checksums where TiKV has other totals
+1. total     an incremental backup's changes; compare the checksums of the backlog, and those where
+             TiKV has other totals
 2. sample    compare short runs pair by pair, and validate a few new files
-3. compare   checksums while there is time: where totals are missing or may lack a delete that GC
-             has removed, and in turn
+3. compare   the checksums of all keys that no totals prove, and then of unchanged ones, in turn
 4. examine   after a difference that no import explains, all other keys too
 5. scan      the keys that differ again, in full and from new snapshots
 6. ask       TiKV again about those that still differ, because an import changes the past
 
 No error ends the backup. The keys that it affects are reported as not compared, and the result
-has a failure. The time limit is none, once the sample has been compared.
+has a failure. So it has if the time limit leaves a backlog, but not if it ends the rotation.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from bkctl.clients.checksum import OutOfTimeError, Sums
 from bkctl.clients.etcd.keys import is_importing
 from bkctl.clients.pd import PdClient
+from bkctl.confirm.backlog import backlog_of, in_order, time_limit
 from bkctl.confirm.chain import Draft, DraftChain, Piece
 from bkctl.confirm.changes import ChangeQuery, ChangeTotals, share_of_changes
 from bkctl.confirm.cluster import GC_PASSED, ClusterAccess, ClusterSnapshot
@@ -53,13 +54,14 @@ if TYPE_CHECKING:
 
 # The unchanged data needs no download, and is all compared between two weekly full backups.
 _UNCHANGED_SHARE, _LEAST_BYTES = 1 / 6, 256 << 10
-_LEAST_SECONDS = 300
+_LEAST_SECONDS, _ROTATION_SECONDS = 300, 900
 # A brief sample would save little in a chain of at most this size.
 _MAX_SMALL_CHAIN_BYTES = 1 << 20
 # The bytes per second that one process compares pair by pair: at worst, and at best.
 _SLOWEST_RATE, _FASTEST_RATE = 5 << 20, 50 << 20
 _POLL_SECONDS = 1.0
 _DIFFERS = "it differs from TiKV's checksums or rows"
+_ARCHIVED = "the files are in an archive storage class"
 _LAGGING = "the stores that were read may lack writes up to the end timestamp"
 
 
@@ -112,7 +114,9 @@ def confirm(draft: Draft, request: ConfirmRequest) -> Confirmation:
 def not_compared(base: BaseChain | None, reason: str) -> Confirmation:
     """Return the result of a backup that compared nothing, and so leaves the cursors in place."""
     turns = base.confirmation.turns if base and base.confirmation else (0, 0)
-    found = Confirmation(not_compared=1.0, reason=reason, sample_failure=reason, turns=turns)
+    found = Confirmation(
+        not_compared=1.0, reason=reason, sample_failure=reason, turns=turns, has_backlog=True
+    )
     return replace(found, changes_share=0.0) if base else found
 
 
@@ -126,7 +130,9 @@ class _Run:
         self._draft, self._request, self._metrics = draft, request, Metrics()
         self._storage = MetricsStorage(request.storage, self._metrics)
         self._seconds = max(_LEAST_SECONDS, request.scan_seconds)
-        self._deadline = time.monotonic() + self._seconds
+        limit = time_limit(draft.report.start_ts, draft.report.end_ts, request.scan_seconds)
+        self._deadline = self._changes_deadline = time.monotonic() + limit
+        self._cursor = b""
         self._lost_hold, self._weight, self._thread = "", 0, threading.get_ident()
         self._totals_failure = ""
         self._step, self._shows_at = "comparing the backup with TiKV", 0.0
@@ -153,16 +159,16 @@ class _Run:
         cluster = self._cluster = ClusterSnapshot(pd, request.cluster, self._check)
         asked = cluster.comparable() - KeySet.of(each.keys for each in report.uncovered)
         if not asked:
-            return Confirmation(share=1.0, changes_share=1.0 if request.base else None)
+            changes_share = 1.0 if request.base else None
+            return Confirmation(share=1.0, changes_share=changes_share, has_backlog=False)
         chain = self._chain = self._chain_of(self._draft)
         lagging = _lagging_keys(report)
         sums = self._sums = Comparison(chain, cluster, request.early, self._check, self._wait)
         sample = self._sample = Sample(chain, cluster, self._check, self._wait, self._spent)
+        all_pieces = self._cut(asked)
         pieces: list[Piece] = []
         left_out: list[Piece] = []
-        for piece in chain.pieces(asked):
-            self._check()
-            self._weight += piece.weight
+        for piece in all_pieces:
             (left_out if lagging and piece.keys & lagging else pieces).append(piece)
         if not pieces:
             return not_compared(request.base, _LAGGING)
@@ -171,7 +177,10 @@ class _Run:
         for piece in pieces:
             sums.accept_early(piece)
         keys = asked - KeySet.of(each.keys.span for each in left_out)
-        equal, unanswered, unequal = self._compare_changes(keys, pieces)
+        equal, unanswered = self._compare_totals(keys)
+        backlog = self._start_with_backlog(pieces)
+        self._compare_checksums(keys - equal - unanswered if request.base else NO_KEYS, pieces)
+        self._deadline = max(self._deadline, time.monotonic() + _LEAST_SECONDS)  # The sample's.
         is_large = self._weight > _MAX_SMALL_CHAIN_BYTES
         is_brief = is_large and bool(request.base) and not keys - self._with_confirmed(equal)
         if not request.is_archive:
@@ -179,18 +188,29 @@ class _Run:
         # A delete that GC has removed is missing from TiKV's totals, even if the backup lacks it.
         rewritten = equal & request.rewritten() if equal and self._may_be_collected() else NO_KEYS
         equal -= rewritten
-        due, turns = self._compare_unproven_and_share(rewritten, unanswered, pieces)
+        unproven = (asked - equal) | backlog
+        if not (self._suspects and self._is_fault()):  # The examination compares all pieces.
+            self._compare_unproven(rewritten, unanswered, unproven, pieces)
+        # What an archive cannot compare is no backlog, unless a failure has made it necessary.
+        failed = backlog | (unanswered if self._totals_failure else NO_KEYS)
+        needed = {*self._readable(_having(unproven, all_pieces)), *_having(failed, all_pieces)}
+        if not left_out and all(map(sums.has_verdict, needed)):
+            sums.reason = sums.failure = ""
+        due, turns = self._compare_share(pieces)
         result = Confirmation(turns=turns)
         if self._suspects:
             result = self._examine(pieces, result, is_complete=not left_out)
         if request.base is not None:
             result = replace(result, changes_share=self._changes_share(asked, equal))
-        missed = sum(e.weight for e in {*due, *unequal, *left_out} if not sums.has_verdict(e))
+        left = {each for each in needed if not sums.has_verdict(each)}
+        missed = sum(e.weight for e in {*due, *left, *left_out} if not sums.has_verdict(e))
         failure = sums.failure if missed else ""
         if unanswered - self._with_confirmed(equal):
             failure = self._totals_failure or failure
         if failure and (unlisted := asked & cluster.unlisted(asked.span)):
             self._tell_of_unlisted(unlisted - self._with_confirmed(equal))
+        if left:
+            failure = failure or sums.reason or (_ARCHIVED if request.is_archive else _DIFFERS)
         share = self._confirmed_share()
         unsampled = sums.reason if request.is_archive and not share else sample.failure
         return replace(
@@ -200,29 +220,32 @@ class _Run:
             reason=failure or (sums.reason if missed else ""),
             sampled_pairs=sample.pairs,
             sample_failure=unsampled or failure,
+            has_backlog=bool(left),
+            backlog=backlog_of(all_pieces, left, self._cursor),
         )
 
-    def _compare_changes(
-        self, keys: KeySet, pieces: list[Piece]
-    ) -> tuple[KeySet, KeySet, list[Piece]]:
-        """Return the keys with the right totals, those with none, and the pieces with others.
+    def _cut(self, keys: KeySet) -> list[Piece]:
+        pieces = []
+        for piece in self._chain.pieces(keys):
+            self._check()
+            self._weight += piece.weight
+            pieces.append(piece)
+        return pieces
 
-        Those pieces get their checksums at once.
-        """
+    def _compare_totals(self, keys: KeySet) -> tuple[KeySet, KeySet]:
+        """Return those of `keys` whose changes have the right totals, and those with none."""
         if not self._request.base:
-            return NO_KEYS, NO_KEYS, []
+            return NO_KEYS, NO_KEYS
         chain, totals, report = self._chain, self._request.totals, self._draft.report
         self._step = "comparing the backup's changes with TiKV"
         continued = keys & chain.continued
         files = list(chain.new_files(continued)) if continued else []
         query = ChangeQuery(self._cluster, report.start_ts, totals, self._check)
         if query.refusal:
-            return NO_KEYS, keys, []
+            return NO_KEYS, keys
         self._totals_failure = query.ask_rest(continued, files)
         equal, unequal = totals.compare(continued, files, self._count_changes)
-        compared = self._compare_checksums(unequal | (keys - continued), pieces)
-        self._deadline = max(self._deadline, time.monotonic() + _LEAST_SECONDS / 2)  # The sample's.
-        return equal, continued - equal - unequal, compared
+        return equal, continued - equal - unequal
 
     def _count_changes(self, keys: KeySet) -> Sums | None:
         """Read the totals of the draft's changes of `keys`, or return None if that fails.
@@ -241,32 +264,56 @@ class _Run:
             return None
         return total
 
-    def _compare_checksums(self, keys: KeySet, pieces: list[Piece]) -> list[Piece]:
-        """Compare the pieces that have any of `keys`, in a random order, and return them."""
-        readable = (e for e in pieces if e.totals is not None or not self._request.is_archive)
-        own = (each for each in readable if any(map(keys.meets, each.keys.ranges)))
-        self._sums.compare(due := next_pieces(own, first_cursor(self._draft.report.end_ts), 1))
-        return due
+    def _start_with_backlog(self, pieces: list[Piece]) -> KeySet:
+        """Compare the keys that earlier backups have left, and return them.
 
-    def _compare_unproven_and_share(
-        self, rewritten: KeySet, unanswered: KeySet, pieces: list[Piece]
-    ) -> tuple[list[Piece], tuple[int, int]]:
-        """Do as `_compare_share`, and compare the `rewritten` and the `unanswered` keys too.
-
-        In a large cluster, those could take all the time each night, so they get half of it first.
-        Unanswered keys without a new file come last: the backup may lack their only change.
+        They get half of the time at first, so that they do not push new changes into the backlog.
         """
-        files = self._chain.new_files(unanswered) if unanswered else ()
-        urgent = rewritten | (unanswered & KeySet.of(each.keys for each in files))
-        deadline = self._deadline
+        base, deadline = self._request.base, self._deadline
+        if not (base and base.backlog):
+            first = pieces[first_cursor(self._draft.report.end_ts) % len(pieces)]
+            self._cursor = first.keys.span.start_key
+            return NO_KEYS
+        self._step = "comparing the changes of earlier backups with TiKV"
+        self._cursor, keys = base.backlog[0].start_key, KeySet.of(base.backlog)
         self._deadline = (time.monotonic() + deadline) / 2
-        first = self._compare_checksums(urgent, pieces) if urgent else []
-        was_cut_short, self._deadline = time.monotonic() > self._deadline, deadline
-        due, turns = self._compare_share(pieces)
-        if was_cut_short:
-            self._sums.compare(first)
-        last = self._compare_checksums(unanswered, pieces) if unanswered else []
-        return [*first, *due, *last], turns
+        self._cursor, self._deadline = self._compare_checksums(keys, pieces), deadline
+        return keys
+
+    def _compare_unproven(
+        self, rewritten: KeySet, unanswered: KeySet, unproven: KeySet, pieces: list[Piece]
+    ) -> None:
+        """Compare the `unproven` keys, and first those of them that are likely to have changed.
+
+        Unanswered keys without a new file are needed too: the backup may lack their only change.
+        """
+        self._step = "comparing the backup with TiKV's checksums"
+        files = self._chain.new_files(unanswered) if unanswered else ()
+        self._compare_checksums(rewritten | (unanswered & KeySet.of(e.keys for e in files)), pieces)
+        self._cursor = self._compare_checksums(unproven, pieces)
+
+    def _compare_checksums(self, keys: KeySet, pieces: list[Piece]) -> bytes:
+        """Compare the pieces that have any of `keys`, from the cursor on; return a new cursor."""
+        last = self._compare_patiently(
+            in_order(self._readable(_having(keys, pieces)), self._cursor)
+        )
+        return self._cursor if last is None else last.keys.span.end_key
+
+    def _readable(self, pieces: list[Piece]) -> list[Piece]:
+        return [e for e in pieces if e.totals is not None or not self._request.is_archive]
+
+    def _compare_patiently(self, pieces: list[Piece]) -> Piece | None:
+        """Do as `Comparison.compare`, but try failed pieces again, for as long as that helps."""
+        sums, tried = self._sums, None
+        reached = {sums.compare(pieces)}
+        with suppress(ClusterError):  # The comparison has noted why it ends.
+            while (left := [e for e in pieces if not sums.has_verdict(e)]) and left != tried:
+                self._check()
+                while rest := self._cluster.checksums.seconds_shunned():
+                    self._cluster.pd.wait(min(rest, _POLL_SECONDS))
+                    self._check()
+                reached.add(sums.compare(tried := left))
+        return next((each for each in reversed(pieces) if each in reached), None)
 
     def _may_be_collected(self) -> bool:
         """Return whether GC may have removed deletes that are newer than the base backup."""
@@ -308,28 +355,20 @@ class _Run:
         for kind in (0, 1) if share else ():
             due += (own := next_pieces(kinds[kind], turns[kind], share or 0))
             turns[kind] = self._compare_completely(own, turns[kind])
-        if not (base and share):
-            own = next_pieces(kinds[0], turns[0], _UNCHANGED_SHARE if base else 1, _LEAST_BYTES)
-            last = self._sums.compare(due := own)
-            last = own[-1] if own and all(map(self._sums.has_verdict, own)) else last
+        if base and not share:
+            due = next_pieces(kinds[0], turns[0], _UNCHANGED_SHARE, _LEAST_BYTES)
+            self._deadline = time.monotonic() + _ROTATION_SECONDS
+            last = self._compare_patiently(due)
+            last = due[-1] if due and all(map(self._sums.has_verdict, due)) else last
             turns[0] = turns[0] if last is None else turn_of(last.keys)
         return due, (turns[0], turns[1])
 
     def _compare_completely(self, pieces: list[Piece], cursor: int) -> int:
-        """Compare pieces without a time limit, and return the new cursor.
-
-        Those that fail are tried again, for as long as that helps.
-        """
-        sums, usual, self._deadline = self._sums, self._deadline, math.inf
-        sums.compare(tried := pieces)
-        while 0 < len(left := [e for e in tried if not sums.has_verdict(e)]) < len(tried):
-            with suppress(ClusterError):
-                while rest := self._cluster.checksums.seconds_shunned():
-                    self._check()
-                    self._cluster.pd.wait(min(rest, _POLL_SECONDS))
-            sums.compare(tried := left)
-        self._deadline = usual
-        return next((turn_of(e.keys) for e in reversed(pieces) if sums.has_verdict(e)), cursor)
+        """Compare pieces without a time limit, and return the new cursor."""
+        self._deadline = math.inf
+        self._compare_patiently(pieces)
+        judged = filter(self._sums.has_verdict, reversed(pieces))
+        return next((turn_of(each.keys) for each in judged), cursor)
 
     def _is_fault(self) -> bool:
         """Return whether some difference cannot be that of an import that is known to run."""
@@ -349,7 +388,7 @@ class _Run:
         request, sums, sample = self._request, self._sums, self._sample
         self._require_valid()
         self._step = "examining the backup, which differs from TiKV"
-        self._deadline = time.monotonic() + self._seconds
+        self._deadline = max(self._changes_deadline, time.monotonic() + self._seconds)
         is_fault, is_hidden = self._is_fault(), self._is_hidden()
         if is_fault and not is_hidden:
             sums.compare(pieces)
@@ -492,9 +531,15 @@ class _Run:
             raise ClusterError(self._lost_hold)
         try:
             self._request.cluster.check_gc()
+        except OutOfTimeError:
+            raise
         except ClusterError as e:
             self._lost_hold = str(e)
             raise
+
+
+def _having(keys: KeySet, pieces: list[Piece]) -> list[Piece]:
+    return [each for each in pieces if any(map(keys.meets, each.keys.ranges))] if keys else []
 
 
 def _lagging_keys(report: Report) -> KeySet:

@@ -13,7 +13,7 @@ from bkctl.confirm import run
 from bkctl.confirm.chain import Draft, Piece
 from bkctl.confirm.cluster import ClusterAccess
 from bkctl.errors import ClusterError, CorruptionError
-from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.noop import NoopStorage
 
@@ -55,6 +55,7 @@ class World:
     - `corrupt`: the pieces whose new files are invalid. `busy`: those that TiKV refuses.
     - `heals`: whether a second scan is right.
     - `has_totals`: whether TiKV gives the totals of the changes, which are then all equal.
+    - `rewritten`: the pieces in which GC may have removed a delete.
     """
 
     def __init__(self, monkeypatch, terabytes, stores=3, count=600):
@@ -63,7 +64,7 @@ class World:
         self.corrupt, self.busy = set(), set()
         self.is_hidden = self.is_importing = self.has_gc_passed = self.is_cancelled = False
         self.heals, self.nights, self.base, self.on_checksum = True, 0, None, lambda piece: None
-        self.has_totals = False
+        self.has_totals, self.rewritten, self.check_gc = False, set(), lambda: None
         monkeypatch.setattr(run, "ChangeQuery", lambda *_: self._query())
         monkeypatch.setattr(run, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(run, "is_importing", lambda pd: self.is_importing)
@@ -84,7 +85,7 @@ class World:
             end_ts=self.nights,
             api_version=0,
             connect=lambda: nullcontext(pd),
-            check_gc=lambda: None,
+            check_gc=self.check_gc,
             is_cancelled=lambda: self.is_cancelled,
             **unused,
         )
@@ -98,6 +99,7 @@ class World:
             scan_seconds=scan_seconds,
             early={key(n): (keys_of(n), self.true_sums()) for n in early},
             totals=SimpleNamespace(compare=lambda keys, *_: (keys, NO_KEYS)),
+            rewritten=lambda: KeySet.of(keys_of(n).span for n in self.rewritten),
             is_archive=is_archive,
             was_importing=False,
             scan_again=lambda keys: self._scan_again(keys) or (draft, keys),
@@ -105,7 +107,8 @@ class World:
             notify=self.said.append,
         )
         found = run.confirm(draft, request)
-        self.base = SimpleNamespace(confirmation=found)
+        backlog = (found.backlog or ALL_KEYS.ranges) if found.has_backlog else ()
+        self.base = SimpleNamespace(confirmation=found, backlog=backlog)
         return found
 
     def _query(self):

@@ -323,8 +323,8 @@ run._Run._compare_checksums = take_all_time
     shop.put(ROW, b"new")
     shop.collect_garbage()
     report, said = night(shop, patch=patch)
-    assert_confirmed(report, said)
-    assert (has_checksum(shop, ROW), has_checksum(shop, row_key(103, number(1)))) == (True, True)
+    assert (report["confirmation"]["has_backlog"], "time limit" in said) == (True, True)
+    assert (has_checksum(shop, ROW), has_checksum(shop, row_key(103, number(1)))) == (False, True)
 
 
 @pytest.mark.thorough

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 from bkctl.clients.checksum import Sums
 from bkctl.confirm import run
 from bkctl.confirm.places import Places
+from bkctl.confirm.rotation import distance
 from bkctl.confirm.sample import Sample
 from bkctl.errors import ClusterError
+from bkctl.keys import NO_KEYS
 from bkctl.verdict.notice import is_routine
 from tests.confirm import model
 from tests.confirm.model import ROWS, World
@@ -64,8 +66,8 @@ def test_without_totals_the_changed_pieces_come_first(large):
     large.back_up()
     large.changed = {7, 300}
     found = large.back_up()
-    assert (set(large.asked[:2]), found.changes_share > 0.99) == (large.changed, True)
-    assert (found.sample_failure, "time limit" in found.reason) == ("", True)
+    assert (set(large.asked[:2]), len(large.asked)) == (large.changed, large.count)
+    assert (found.changes_share, found.sample_failure, found.reason) == (1, "", "")
 
 
 def test_the_time_limit_does_not_hide_a_failure(large):
@@ -77,8 +79,8 @@ def test_the_time_limit_does_not_hide_a_failure(large):
 
 def test_a_piece_that_failed_waits_for_its_next_turn(small):
     small.has_totals = True
-    small.back_up()
-    first, _, *others = small.asked
+    cursor = small.back_up().turns[0]
+    first, _, *others = sorted(range(30), key=lambda n: distance(cursor, model.keys_of(n)))
     small.busy = {first}
     found = small.back_up()
     assert (found.reason, found.sample_failure) == ("the store is busy",) * 2
@@ -109,8 +111,11 @@ def test_an_archive_has_no_sample_and_fails_only_without_checksums(small):
 
 
 @pytest.mark.parametrize("is_full", [True, False])
-def test_a_requested_share_has_no_time_limit(large, is_full):
+def test_a_requested_share_has_no_time_limit(large, monkeypatch, is_full):
     large.back_up()
+    monkeypatch.setattr(run, "time_limit", lambda *_: 0)
+    monkeypatch.setattr(run._Run, "_start_with_backlog", lambda *_: NO_KEYS)
+    monkeypatch.setattr(run._Run, "_compare_unproven", lambda *_: None)
     large.changed, large.has_totals = set(range(100)), True
     found = large.back_up(is_full=is_full, share=0.5)
     assert (len(large.asked), large.said) == (300, [])
@@ -159,7 +164,8 @@ def test_a_hidden_fault_in_too_much_data_is_a_finding_without_a_second_scan(larg
     assert (bool(found.difference), large.rescanned, found.seconds < 100) == (True, set(), True)
 
 
-def test_a_repair_is_a_finding_unless_the_rest_could_be_examined(large):
+def test_a_repair_is_a_finding_unless_the_rest_could_be_examined(monkeypatch):
+    large = World(monkeypatch, 10)
     large.missing = {(n, 0) for n in range(0, large.count, 10)}
     found = large.back_up()
     assert (found.repaired > 0, "to examine its other keys" in found.difference) == (True, True)
@@ -171,12 +177,13 @@ def test_a_difference_that_only_a_checksum_shows_is_repaired(large):
     assert (large.rescanned, found.repaired, found.difference, found.share) == ({5}, 1, "", 1)
 
 
-def test_an_import_explains_missing_keys_but_no_others(large):
+def test_an_import_explains_missing_keys_but_no_others(large, monkeypatch):
     large.back_up()
     large.is_importing, large.missing = True, {(n, row) for n in range(60) for row in range(99)}
     found = large.back_up()
     assert (found.repaired > 0, found.difference, found.doubts_bases) == (True, "", False)
     assert [is_routine(each) for each in large.said] == [True]
+    monkeypatch.setattr(run, "time_limit", lambda *_: 300)
     large.wrong = {(n, row) for n in range(60, 120) for row in range(ROWS)}
     assert large.back_up().difference
 

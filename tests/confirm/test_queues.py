@@ -7,7 +7,7 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 from bkctl.clients.checksum import Sums
-from bkctl.confirm import comparison
+from bkctl.confirm import comparison, run
 from bkctl.confirm.queues import MOST_RUNNING, StoreQueues
 from bkctl.confirm.rotation import distance, first_cursor
 from bkctl.errors import ClusterError
@@ -52,9 +52,12 @@ def test_the_cursor_stays_before_the_first_piece_that_a_slow_store_had_no_time_f
         def _has_room(self, store):
             return store != 0 or len(world.asked) < 30
 
-    monkeypatch.setattr(comparison, "StoreQueues", Stuck)
+    monkeypatch.setattr(run, "_ROTATION_SECONDS", 300)
     world = World(monkeypatch, 1)
-    found = world.back_up(is_full=True, is_archive=True)
+    world.back_up(is_archive=True)
+    monkeypatch.setattr(comparison, "StoreQueues", Stuck)
+    world.has_totals = True
+    found = world.back_up(is_archive=True)
     order = sorted(range(world.count), key=lambda n: distance(first_cursor(1), keys_of(n)))
     skipped = next(n for n in order if n not in world.asked)
     assert order.index(skipped) < len(world.asked) - 30

@@ -184,8 +184,8 @@ def test_a_gap_over_the_schemas_warns_until_the_chain_is_confirmed(shop, monkeyp
     with monkeypatch.context() as patch:
         hide_region(patch, b"")
         assert warnings(shop, patch=IMPATIENT) == (True, True)
-    assert warnings(shop, patch=AS_IF_LARGE) == (False, True)
-    assert warnings(shop, "--confirm", "all") == (False, False)
+    assert warnings(shop, "--confirm", "none") == (False, True)
+    assert warnings(shop, patch=AS_IF_LARGE) == (False, False)
 
 
 def test_finished_files_are_asked_about_during_the_scan_and_not_again(shop):
@@ -209,7 +209,7 @@ checksum.Checksums.of, early.EarlyChecksums.stop = of, stop
 
 
 def test_the_comparison_has_a_time_limit(shop):
-    assert "time limit" in night(shop, patch="run._LEAST_SECONDS = 0\nrun.max = min")[0]["reason"]
+    assert warnings(shop, patch="run.time_limit = lambda *_: 0") == (True, True)
 
 
 def test_a_signal_ends_the_comparison_but_not_the_backup(shop):
@@ -218,8 +218,8 @@ import signal
 # The fork server may have been started with the signal blocked or ignored.
 signal.pthread_sigmask(signal.SIG_SETMASK, ())
 signal.signal(signal.SIGTERM, signal.SIG_DFL)
-usual = run._Run._compare_share
-run._Run._compare_share = lambda *args: signal.raise_signal(signal.SIGTERM) or usual(*args)
+usual = run._Run._compare_unproven
+run._Run._compare_unproven = lambda *args: signal.raise_signal(signal.SIGTERM) or usual(*args)
 """
     assert "interrupted" in night(shop, patch=patch)[0]["reason"]
     assert shop.is_saved()

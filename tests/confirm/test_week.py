@@ -16,20 +16,17 @@ def test_a_healthy_week_is_silent_and_the_nights_continue_each_other(
 ):
     world, seen = World(monkeypatch, terabytes, stores), []
     world.changed = set(random.Random(1).sample(range(world.count), world.count // 5))
-    one_piece = world.weight / stores / 120e6
+    world.has_totals = True
     for night in range(7):
-        limit = 300 if night else HOUR / 3
-        found = world.back_up(60 if night else limit, is_full=not night)
+        found = world.back_up(is_full=not night)
         assert (found.difference, found.sample_failure, world.said) == ("", "", [])
-        assert limit - one_piece < found.seconds <= limit + one_piece
-        assert 2000 < found.sampled_pairs < 4000
-        assert len(world.changed.intersection(world.scanned)) > 60
-        assert (found.not_compared > 0, "time limit" in found.reason) == (True, True)
-        seen += world.asked
+        assert found.seconds < (HOUR / 3 if night else 3 * HOUR)
+        assert (found.changes_share if night else found.share, found.has_backlog) == (1, False)
+        assert found.sampled_pairs > 100
+        seen += world.asked if night else ()
     # No piece has its second turn before all others have had their first.
-    unchanged = [each for each in seen if each not in world.changed]
-    first_round = unchanged[: world.count - len(world.changed)]
-    assert len(set(first_round)) == len(first_round)
+    first_round = seen[: world.count - len(world.changed)]
+    assert len(set(first_round)) == len(first_round) > 400
 
 
 def some_rows(pieces, rng):

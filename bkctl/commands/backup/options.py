@@ -212,7 +212,7 @@ Confirm = Annotated[
         help=(
             "With a PD, how much of the chain to compare with TiKV's checksums, however long it "
             "takes: a percentage such as 10%, or all. none also omits the sample. Default: a "
-            "sample and checksums, limited to the scan's duration or five minutes if more."
+            "sample, all changes for up to three hours, and some unchanged data."
         ),
     ),
 ]

@@ -44,6 +44,7 @@ from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
 from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.catalog.summary import cache_summary
+from bkctl.repository.catalog.unconfirmed import backup_with_backlog, load_backlog
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
 from bkctl.repository.read.gate import ReadGate
@@ -174,6 +175,7 @@ def merge(
         context = RunContext(executor, listeners, is_cancelled, notify, hosts=remote)
         result = _run(request, chain, output, finished, context)
         report = _report(request, name, chain, result, finished, started_at)
+        report = _with_backlog(report, storage, chain)
         report = structs.replace(report, pace=pace_notes.pace)
         if report.status == "ok":
             meta = _meta(chain, result)
@@ -364,6 +366,19 @@ def _report(
         inherited = Confirmation(difference=difference, ends_chain=True, is_undecided=is_undecided)
         report = structs.replace(report, confirmation=inherited)
     return with_statistics(report, result)
+
+
+def _with_backlog(report: Report, storage: Storage, chain: MergeChain) -> Report:
+    """Return the report with the changes of the chain that TiKV has yet to confirm."""
+    if (unfinished := backup_with_backlog(chain.backups)) is None:
+        return report
+    inherited = structs.replace(
+        report.confirmation or Confirmation(),
+        sample_failure=unfinished.facts.sample_failure,
+        has_backlog=True,
+        backlog=load_backlog(storage, unfinished),
+    )
+    return structs.replace(report, confirmation=inherited)
 
 
 def _contents(

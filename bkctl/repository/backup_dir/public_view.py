@@ -216,4 +216,5 @@ def _public_confirmation(true: Confirmation) -> Confirmation:
         sampled_pairs=true.sampled_pairs,
         sample_failure=true.sample_failure and _HIDDEN,
         is_undecided=true.is_undecided,
+        has_backlog=true.has_backlog,
     )

@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from bkctl.codec.json_struct import Count, Sentence
+from bkctl.keys import KeyRange
 from bkctl.repository.backup_dir.report_fields import Number
 
 _Share = Annotated[float, Meta(ge=0, le=1)]
@@ -26,7 +27,10 @@ class Confirmation(Struct, frozen=True):
     - `doubts_bases`: whether no import explains a difference, which the base backups may have too.
     - `sampled_pairs`: the number of pairs that were compared one by one.
     - `sample_failure`: why the sample or another part has failed, or "". It is no failure that the
-      checksums reach their time limit. Up to 0.24.0, it concerned only the sample.
+      rotation reaches its time limit. Up to 0.24.0, it concerned only the sample.
+    - `has_backlog`: whether changes of this backup or of its bases are still to be compared, for
+      the reason in `sample_failure`. It is None up to 0.24.0.
+    - `backlog`: key ranges that cover those changes (`bkctl.confirm.backlog`); empty for all keys.
     - `turns`: where the next backup continues among the unchanged and the changed pieces
       (`bkctl.confirm.rotation`).
     - `bytes_read`: the bytes that the comparison has read from the repository.
@@ -46,15 +50,18 @@ class Confirmation(Struct, frozen=True):
     seconds: Number = 0.0
     is_undecided: bool = False
     changes_share: _Share | None = None
+    has_backlog: bool | None = None
+    backlog: tuple[KeyRange, ...] = ()
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the `confirmation` object of report.json, whose `postponed` is always empty."""
-        return asdict(self) | {"postponed": [], "turns": list(self.turns)}
+        backlog = [each.to_json_dict() for each in self.backlog]
+        return asdict(self) | {"postponed": [], "turns": list(self.turns), "backlog": backlog}
 
 
 def describe_unconfirmed(backup: str, reason: str) -> str:
     """Return the warning for a backup whose confirmation has failed."""
     return (
-        f"backup {backup} was not fully compared with TiKV: {reason}. Once that cause is gone, a "
-        "backup with --confirm all checks the whole chain"
+        f"backup {backup} was not fully compared with TiKV: {reason}. The next backup continues "
+        "the comparison; with --confirm all, it checks the whole chain without a time limit"
     )

@@ -30,6 +30,7 @@ from bkctl.repository.catalog.log_comparisons import LastComparison
 from bkctl.repository.catalog.missing_files import find_unreadable_file
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data, partial_refusal
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.unconfirmed import backup_with_backlog
 from bkctl.repository.locking.liveness import is_store_backup_running, working_holder
 from bkctl.repository.locking.lock import of_store
 from bkctl.repository.locking.owner import format_time
@@ -326,16 +327,10 @@ def _incompleteness(backups: Sequence[BackupSummary], newest: BackupSummary, now
 def _unconfirmed(chain: Sequence[BackupSummary]) -> str:
     """Return a warning about the last failed confirmation that still matters, or else "".
 
-    Later backups repeat the sample and the rotation, but not the check of a backup's own changes.
+    Later backups repeat the sample and the rotation, so only a backlog outlasts them.
     """
-    for backup in reversed(chain):
-        facts = backup.facts
-        has_unconfirmed_changes = facts.confirmed_changes not in (None, 1)
-        if facts.sample_failure and (backup is chain[-1] or has_unconfirmed_changes):
-            return describe_unconfirmed(backup.name, facts.sample_failure)
-        if facts.confirmed == 1:
-            break
-    return ""
+    backup = chain[-1] if chain and chain[-1].facts.sample_failure else backup_with_backlog(chain)
+    return "" if backup is None else describe_unconfirmed(backup.name, backup.facts.sample_failure)
 
 
 def _problems(

@@ -218,6 +218,7 @@ class BackupFacts(Struct, frozen=True):
     is_undecided: bool = False
     ends_chain: bool = False
     doubts_bases: bool = False
+    has_backlog: bool | None = None
     sample_failure: str = ""
     trust: Trust = Trust.UNAUTHENTICATED
     adoption_id: str = ""
@@ -981,6 +982,7 @@ def _with_report(facts: BackupFacts, report: Report | None, claim: Claim) -> Bac
         is_undecided=confirmation.is_undecided,
         ends_chain=confirmation.ends_chain,
         doubts_bases=confirmation.doubts_bases,
+        has_backlog=confirmation.has_backlog,
         sample_failure=confirmation.sample_failure,
     )
 

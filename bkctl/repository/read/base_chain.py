@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.keys import KeySet
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.keyspace import Keyspace, merge_keyspaces
 from bkctl.repository.backup_dir.recovery_point import RecoveryPoints
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
@@ -20,6 +20,7 @@ from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.chain_coverage import ChainLink, ChainSoFar
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.unconfirmed import backup_with_backlog, load_backlog
 from bkctl.repository.read.file_index import BackupRef, FileIndex
 from bkctl.storage.base import Storage
 
@@ -38,6 +39,7 @@ class BaseChain(Struct, frozen=True):
     - `full_size`: the bytes of the SST files of its full backup.
     - `confirmation`: how the last backup compared with TiKV's checksums, if it was compared.
     - `unknown`: what the last backup has met that its bkctl did not know.
+    - `backlog`: the keys with changes that TiKV has yet to confirm, in the order of their turns.
     """
 
     backups: tuple[BackupRef, ...]
@@ -48,6 +50,7 @@ class BaseChain(Struct, frozen=True):
     full_size: int
     confirmation: Confirmation | None = None
     unknown: Unknown | None = None
+    backlog: tuple[KeyRange, ...] = ()
 
 
 def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseChain:
@@ -70,6 +73,7 @@ def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseC
         keyspaces = merge_keyspaces((keyspaces, found.keyspaces))
     assert so_far.last is not None
     full_size, report = backups[0].facts.size, loaded.backups[0].report
+    unfinished = backup_with_backlog(backups)
     return BaseChain(
         tuple(references),
         so_far.complete_keys,
@@ -79,4 +83,5 @@ def load_base_chain(storage: Storage, backups: Sequence[BackupSummary]) -> BaseC
         full_size,
         report.confirmation if report else None,
         report.unknown if report else None,
+        () if unfinished is None else load_backlog(storage, unfinished),
     )
