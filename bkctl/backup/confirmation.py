@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
@@ -26,6 +26,7 @@ from bkctl.repository.backup_dir.report_confirmation import describe_unconfirmed
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.results import LOCKED
+from bkctl.source.workers import Executor
 from bkctl.storage.base import Storage
 from bkctl.verdict.notice import Notify, routine
 
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from bkctl.confirm.changes import ChangeTotals
     from bkctl.confirm.cluster import ClusterAccess
     from bkctl.confirm.early import EarlyAnswers, EarlyRequests
+    from bkctl.confirm.reads import KnownSums
 
 # A PD that has answered before the scan gets time to end a short outage.
 _FIRST_PD_SECONDS, _PD_SECONDS, _MOST_CONNECTS = 15.0, 30.0, 3
@@ -62,6 +64,7 @@ class Confirmer:
         self._was_importing = self._has_pd = False
         self._early: EarlyAnswers = {}
         self._totals: ChangeTotals | None = None
+        self._known: list[KnownSums] = []
         self._loads: StoreLoads = {}
         self._scan_seconds: float | None = None
         if request.confirms:
@@ -96,7 +99,7 @@ class Confirmer:
         with suppress(RuntimeError):  # Without a thread, all checksums wait for the scan's end.
             thread.start()
         try:
-            yield _FinishedRanges(early, scope.start_ts)
+            yield _FinishedRanges(early, scope.start_ts, self._known)
         finally:
             early.stop()
             if thread.ident is not None:
@@ -116,17 +119,21 @@ class Confirmer:
         is_live: bool,
         saw_damage: bool,
         scan_again: ScanAgain = lambda keys: None,
+        executor: Executor | None = None,
+        listener: Listener | None = None,
     ) -> Report:
         """Return the report of a backup that is ready to be published, with its confirmation.
 
         `is_live` means that some store was running, and `saw_damage` that some store is corrupt.
+        The workers of `executor` read the chain, and `listener` gets the counts of their requests.
         """
         request, early, self._early = self.request, self._early, {}
-        totals, self._totals = self._totals, None
+        totals, self._totals, known, self._known = self._totals, None, self._known, []
         if not request.confirms or request.cluster is None or storage.discards:
             return report
         # Imported late, because they load NumPy.
         from bkctl.backup.incremental.rewritten_keys import rewritten_keys
+        from bkctl.backup.read_workers import WorkerReads
         from bkctl.confirm.chain import Draft
         from bkctl.confirm.changes import ChangeTotals
         from bkctl.confirm.run import ConfirmRequest, confirm, not_compared
@@ -149,6 +156,7 @@ class Confirmer:
         else:
             ids = report.cluster_id, report.end_ts
             earlier = base.chain.last.contents if base.chain else ()
+            workers = WorkerReads(request, executor, listener or Listener(), self._notify)
             wanted = ConfirmRequest(
                 cluster=self._access(*ids, api_version, report.keyspaces, window),
                 storage=storage,
@@ -158,6 +166,8 @@ class Confirmer:
                 scan_seconds=report.seconds if self._scan_seconds is None else self._scan_seconds,
                 early=early,
                 totals=totals or ChangeTotals(),
+                workers=workers,
+                known=known,
                 rewritten=partial(rewritten_keys, earlier, report.contents),
                 is_archive=request.storage.is_archive,
                 was_importing=self._was_importing,
@@ -165,7 +175,7 @@ class Confirmer:
                 note_corruption=partial(self._note_corruption, storage, base, files),
                 notify=self._notify,
             )
-            with phase("comparing the backup with TiKV"):
+            with phase("comparing the backup with TiKV"), closing(workers):
                 found = confirm(Draft(report, files), wanted)
         if found.sample_failure:
             self._notify(describe_unconfirmed(report.name, found.sample_failure))
@@ -239,12 +249,16 @@ class Confirmer:
 
 
 class _FinishedRanges(Listener):
-    """Passes the finished ranges on, until one fails in a way that can mean damage."""
+    """Passes the finished ranges on, until one fails in a way that can mean damage.
 
-    def __init__(self, early: EarlyRequests, start_ts: int) -> None:
-        self._early, self._start_ts = early, start_ts
+    Their sums of the chain are added to `known`.
+    """
+
+    def __init__(self, early: EarlyRequests, start_ts: int, known: list[KnownSums]) -> None:
+        self._early, self._start_ts, self._known = early, start_ts, known
 
     def range_done(self, worker: int, done: DoneRange) -> None:
+        self._known += cast("Sequence[KnownSums]", done.chain_sums)
         files = [each for each in done.files if isinstance(each, BackupFile)]
         # Totals say nothing about a range that an incremental backup saves in full.
         if not self._start_ts or all(each.start_version for each in files):

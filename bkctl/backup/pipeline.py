@@ -377,6 +377,8 @@ def confirm(scanned: ScannedBackup, confirmer: Confirmer, context: RunContext) -
             is_live=any(source.is_live for source in setup.stores.sources),
             saw_damage=setup.request.repairs or result.has_met_damage,
             scan_again=SecondScan(setup, context, report, result),
+            executor=context.executor,
+            listener=context.listener,
         )
     context.executor.dismiss()
     return report

@@ -13,28 +13,23 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import reduce
-from itertools import islice
-from operator import xor
+from itertools import islice, starmap
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.clients.checksum import ASKABLE_KEYS, Sums
-from bkctl.codec.crc64 import crc64
-from bkctl.errors import CorruptionError
+from bkctl.confirm.reads import Summing, Validation
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import split_versioned
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
-from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding, merge_chain
 from bkctl.repository.read.base_chain import BaseChain
 from bkctl.repository.read.chain_excerpt import ExcerptLayer, reporting_damage
 from bkctl.repository.read.file_index import ChainFiles
-from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import Storage
 
@@ -161,20 +156,18 @@ class DraftChain:
                 pairs = list(zip(live.keys.tolist(), live.values.tolist(), strict=True))
                 yield pairs, batch.keys[len(batch) - 1] + b"\0", len(batch) - len(live)
 
+    def summing(self, keys: KeySet) -> Summing:
+        """Return the read that gives the sums of `keys`."""
+        return Summing(keys, self.layers(keys), self._cipher)
+
     def sums(self, keys: KeySet) -> Iterator[Sums]:
         """Read `keys` in batches, and yield the sums of each."""
-        for pairs, end, _ in self.pairs(keys.span, self.layers(keys)):
-            has_all = bool(pairs) and keys.has(KeyRange(pairs[0][0], end))
-            yield _sums_of([key + value for key, value in pairs if has_all or key in keys])
+        yield from starmap(Sums, self.summing(keys).batches(self._storage))
 
     def sums_of_changes(self, keys: KeySet) -> Iterator[Sums]:
         """Read the draft's own puts and deletes of `keys` in batches; yield the sums of each."""
-        layer = self.new_layer(keys)
-        opened = [(layer.open(self._storage, self._cipher), KeySet((keys.span,)))]
-        with reporting_damage():
-            for batch in merge_chain(opened, keys.span.start_key, keys.span.end_key):
-                pairs = zip(batch.keys.tolist(), batch.values.tolist(), strict=True)
-                yield _sums_of([key + value for key, value in pairs if key in keys])
+        changes = Summing(keys, (self.new_layer(keys),), self._cipher, counts_deletes=True)
+        yield from starmap(Sums, changes.batches(self._storage))
 
     def keys_in(
         self, backup: ExcerptLayer, file: BackupFile, places: Iterable[float]
@@ -194,15 +187,10 @@ class DraftChain:
                 key = found[int(within * len(found))][0] if found else None
                 yield file.start_key if key is None else split_versioned(key)[0]
 
+    def validation(self, file: BackupFile) -> Validation:
+        """Return the read that checks one of the draft's own files as a restore does."""
+        return Validation(self._report.name, file, self._cipher)
+
     def validate(self, file: BackupFile, advance: Callable[[int], None]) -> None:
-        """Check one of the draft's own files as a restore does."""
-        with BackupDir(self._storage, self._report.name).open_file(file.name) as stored:
-            hashing = HashingReader(stored)
-            validate_sst(plain_reader(hashing, file, self._cipher), file.name, advance)
-            if hashing.digest() != file.sha256:
-                raise CorruptionError(f"{file.name}: the file does not match its SHA-256")
-
-
-def _sums_of(joined: Sequence[bytes]) -> Sums:
-    # The backup's own, faster checksum code is among the things to be confirmed.
-    return Sums(reduce(xor, map(crc64, joined), 0), len(joined), sum(map(len, joined)))
+        """Run the `validation` of a file."""
+        self.validation(file).run(self._storage, advance)

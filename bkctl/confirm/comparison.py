@@ -12,6 +12,7 @@ from bkctl.confirm.chain import DraftChain, Piece
 from bkctl.confirm.cluster import ClusterSnapshot
 from bkctl.confirm.early import EarlyAnswers
 from bkctl.confirm.queues import StoreQueues
+from bkctl.confirm.reader import ChainReader
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.user_data import private
@@ -33,7 +34,8 @@ class Comparison:
     - `failure`: the first such reason other than the time limit.
     - `corruption`: the messages about corrupt files.
 
-    `check` raises ClusterError if the comparison must end, and `wait` waits for other threads.
+    `check` raises ClusterError if the comparison must end, and `wait` waits for other threads and
+    for the `reader`.
     """
 
     def __init__(
@@ -43,10 +45,14 @@ class Comparison:
         early: EarlyAnswers,
         check: Callable[[], None],
         wait: Callable[..., None],
+        reader: ChainReader | None = None,
     ) -> None:
         self._chain, self._cluster, self._check, self._wait = chain, cluster, check, wait
         self._first_chain, self._early = chain, early
+        self._reader = reader or ChainReader(check)
         self._answers: dict[Piece, Sums] = {}
+        # The chain's sums that are being read, each with its piece and TiKV's answer.
+        self._reading: dict[Future[Sums], tuple[Piece, Sums]] = {}
         self.confirmed: set[Piece] = set()
         self.confirmed_weight = 0
         self.different: dict[Piece, Sums | None] = {}
@@ -88,11 +94,12 @@ class Comparison:
         """Compare pieces until the comparison must end; yield the index of each that had a turn."""
         queues: StoreQueues[int] = StoreQueues()
         running: dict[Future[Sums], tuple[int, int]] = {}
-        queued, failures, count = 0, 0, self._cluster.threads
+        answered: dict[Piece, int] = {}
+        queued, failures, count, reading = 0, 0, self._cluster.threads, self._reading
         with self._cluster.pd.threads(count, "confirm") as threads:
-            while running or queues or queued < len(due):
+            while running or reading or queues or queued < len(due):
                 has_room = len(running) < count and failures < _MOST_FAILURES
-                if has_room and self._may_ask():
+                if has_room and self._reader.has_room and self._may_ask():
                     if task := queues.take():
                         running[threads.submit(self._ask, due[task[1]])] = task
                     # A failing store always has room, and must not keep the others' pieces out.
@@ -101,29 +108,40 @@ class Comparison:
                         queues.add(store, queued, queued)
                         queued += 1
                     elif not task:
-                        self._wait(*running)
-                elif running:
-                    self._wait(*running)
+                        self._wait(*running, *reading)
+                elif running or reading:
+                    self._wait(*running, *reading)
                 else:
                     return
                 for answer in [each for each in running if each.done()]:
                     store, number = running.pop(answer)
                     with self._noting_failure():
-                        self._judge(due[number], answer.result(), [due[number]])
-                    is_judged = self.has_verdict(due[number])
-                    queues.finish(store, is_answered=is_judged)
-                    failures = 0 if is_judged else failures + (not queues.has_healthy_work)
+                        self._start_judging(due[number], answer.result(), [due[number]])
+                        answered[due[number]] = number
+                    queues.finish(store, is_answered=due[number] in answered)
+                    if due[number] not in answered:
+                        failures += not queues.has_healthy_work
+                        if self._may_ask():
+                            yield number
+                for piece in self._judge_finished():
+                    number, is_judged = answered.pop(piece), self.has_verdict(piece)
+                    failures = 0 if is_judged else failures + 1
                     if is_judged or self._may_ask():
                         yield number
 
     def compare_again(self, chain: DraftChain, keys: KeySet) -> None:
         """Compare the pieces anew whose `keys` have other files in `chain`."""
         self._chain = chain
-        for piece in [e for e in (*self.confirmed, *self.different) if keys.meets(e.keys.span)]:
-            if piece in self.confirmed:
-                self._withdraw(piece)
-            with self._noting_failure():
-                self._judge(piece, self._answers[piece], list(chain.pieces(piece.keys)))
+        due = [e for e in (*self.confirmed, *self.different) if keys.meets(e.keys.span)]
+        while due or self._reading:
+            if due and self._reader.has_room:
+                if (piece := due.pop()) in self.confirmed:
+                    self._withdraw(piece)
+                with self._noting_failure():
+                    self._start_judging(piece, self._answers[piece], list(chain.pieces(piece.keys)))
+            else:
+                self._wait(*self._reading)
+            self._judge_finished()
 
     def lacks_keys(self, piece: Piece) -> bool:
         """Return whether TiKV has more keys in a piece that differs, as it has after an import."""
@@ -189,17 +207,29 @@ class Comparison:
             keys, known = NO_KEYS, Sums()
         return known + self._cluster.checksums.of(piece.keys - keys)
 
-    def _judge(self, piece: Piece, answer: Sums, parts: list[Piece]) -> None:
-        """Compare TiKV's answer with the totals of a piece's `parts`, or else with its files."""
+    def _start_judging(self, piece: Piece, answer: Sums, parts: list[Piece]) -> None:
+        """Get the sums for TiKV's answer from the totals of a piece's `parts`, or its files."""
         totals = [each.totals for each in parts if each.totals is not None]
-        ours = sum(totals, Sums()) if len(totals) == len(parts) else None
-        if ours is None or (ours != answer and not all(each.is_exact for each in parts)):
-            ours = self._read(piece.keys)
-        self._answers[piece] = answer
-        if ours == answer:
-            self._confirm(piece)
+        recorded = sum(totals, Sums()) if len(totals) == len(parts) else None
+        if recorded is None or (recorded != answer and not all(e.is_exact for e in parts)):
+            ours = self._reader.sums(self._chain, piece.keys, piece.weight)
         else:
-            self.different[piece] = ours
+            ours = Future()
+            ours.set_result(recorded)
+        self._reading[ours] = piece, answer
+
+    def _judge_finished(self) -> list[Piece]:
+        """Give a verdict on the pieces whose sums are known; return them, and those that failed."""
+        finished = [(e, *self._reading.pop(e)) for e in list(self._reading) if e.done()]
+        for read, piece, answer in finished:
+            with self._noting_failure():
+                ours = self._result_of(read)
+                self._answers[piece] = answer
+                if ours == answer:
+                    self._confirm(piece)
+                else:
+                    self.different[piece] = ours
+        return [piece for _, piece, _ in finished]
 
     def _confirm(self, piece: Piece) -> None:
         self._withdraw(piece)
@@ -211,17 +241,12 @@ class Comparison:
         self.confirmed.discard(piece)
         self.different.pop(piece, None)
 
-    def _read(self, keys: KeySet) -> Sums | None:
-        self._check()
-        total = Sums()
+    def _result_of(self, read: Future[Sums]) -> Sums | None:
         try:
-            for sums in self._chain.sums(keys):
-                self._check()
-                total += sums
+            return read.result()
         except CorruptionError as e:
             self.corruption.append(str(e))
             return None
-        return total
 
     @contextmanager
     def _noting_failure(self) -> Iterator[None]:

@@ -36,6 +36,8 @@ from bkctl.confirm.changes import ChangeQuery, ChangeTotals, share_of_changes
 from bkctl.confirm.cluster import GC_PASSED, ClusterAccess, ClusterSnapshot
 from bkctl.confirm.comparison import Comparison
 from bkctl.confirm.early import EarlyAnswers
+from bkctl.confirm.reader import ChainReader, ReadWorkers
+from bkctl.confirm.reads import KnownSums
 from bkctl.confirm.rotation import first_cursor, next_pieces, turn_of
 from bkctl.confirm.sample import Sample
 from bkctl.errors import BkctlError, ClusterError
@@ -71,6 +73,7 @@ class ConfirmRequest(Struct, frozen=True, kw_only=True):
     - `share`: the part of the chain that is compared however long it takes, or None.
     - `scan_seconds`, `early`: the scan's duration, and the checksums that TiKV gave meanwhile.
     - `totals`: the totals of the changes that TiKV gave meanwhile.
+    - `workers`, `known`: the processes that read the chain, and their sums from the scan.
     - `rewritten`: returns the keys whose oldest versions a compaction may have removed since the
       base backup.
     - `is_archive`: whether the data files are in a storage class that cannot be read.
@@ -88,6 +91,8 @@ class ConfirmRequest(Struct, frozen=True, kw_only=True):
     scan_seconds: float
     early: EarlyAnswers
     totals: ChangeTotals = field(default_factory=ChangeTotals)
+    workers: ReadWorkers | None = None
+    known: Sequence[KnownSums] = ()
     rewritten: Callable[[], KeySet] = lambda: ALL_KEYS
     is_archive: bool
     was_importing: bool
@@ -129,6 +134,7 @@ class _Run:
     def __init__(self, draft: Draft, request: ConfirmRequest) -> None:
         self._draft, self._request, self._metrics = draft, request, Metrics()
         self._storage = MetricsStorage(request.storage, self._metrics)
+        self._reader = ChainReader(self._check, request.workers, request.known)
         self._seconds = max(_LEAST_SECONDS, request.scan_seconds)
         limit = time_limit(draft.report.start_ts, draft.report.end_ts, request.scan_seconds)
         self._deadline = self._changes_deadline = time.monotonic() + limit
@@ -139,7 +145,7 @@ class _Run:
 
     @property
     def bytes_read(self) -> int:
-        return sum(each.bytes_received for each in self._metrics.snapshot())
+        return self._reader.bytes_read + sum(e.bytes_received for e in self._metrics.snapshot())
 
     def _spent(self) -> tuple[int, int]:
         counts = self._metrics.snapshot()
@@ -163,8 +169,9 @@ class _Run:
             return Confirmation(share=1.0, changes_share=changes_share, has_backlog=False)
         chain = self._chain = self._chain_of(self._draft)
         lagging = _lagging_keys(report)
-        sums = self._sums = Comparison(chain, cluster, request.early, self._check, self._wait)
-        sample = self._sample = Sample(chain, cluster, self._check, self._wait, self._spent)
+        check, wait, reader = self._check, self._wait, self._reader
+        sums = self._sums = Comparison(chain, cluster, request.early, check, wait, reader)
+        sample = self._sample = Sample(chain, cluster, check, wait, self._spent, reader)
         all_pieces = self._cut(asked)
         pieces: list[Piece] = []
         left_out: list[Piece] = []
@@ -510,7 +517,7 @@ class _Run:
 
     def _wait(self, *awaited: futures.Future[Any]) -> None:
         self._show_progress()
-        while not futures.wait(awaited, _POLL_SECONDS, futures.FIRST_COMPLETED).done:
+        while not self._reader.wait(awaited, _POLL_SECONDS):
             self._show_progress()
 
     def _show_progress(self) -> None:

@@ -21,12 +21,14 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from operator import lt
+from typing import Any
 
 from msgspec import Struct
 
 from bkctl.confirm.chain import DraftChain, Layers, Pairs, Piece
 from bkctl.confirm.cluster import ClusterSnapshot
 from bkctl.confirm.places import FEW_PLACES, PLACES, FilePlaces, Places
+from bkctl.confirm.reader import ChainReader
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
@@ -97,8 +99,9 @@ class Sample:
     - `pairs`, `sizes`: the number of pairs on which TiKV agrees, and their bytes by piece.
     - `failure`: why less than half of the places of some kind could be compared, or "".
 
-    `check` raises ClusterError if the comparison must end, and `wait` waits for another thread.
-    `spent` returns how many files the chain has opened so far, and how many bytes it has read.
+    `check` raises ClusterError if the comparison must end, and `wait` waits for another thread or
+    for the `reader`. `spent` returns how many files the chain has opened so far, and how many bytes
+    it has read.
     """
 
     def __init__(
@@ -106,9 +109,11 @@ class Sample:
         chain: DraftChain,
         cluster: ClusterSnapshot,
         check: Callable[[], None],
-        wait: Callable[[Future[None]], None],
+        wait: Callable[[Future[Any]], None],
         spent: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        reader: ChainReader | None = None,
     ) -> None:
+        self._reader = reader or ChainReader(check)
         self._spent, self._budget = spent, (_MOST_OPENED, _MOST_BYTES)
         self._chain, self._cluster, self._check, self._wait = chain, cluster, check, wait
         self.unequal: dict[Piece, Unequal] = {}
@@ -158,8 +163,10 @@ class Sample:
         lower = [most - share * (most - used) for most, used in zip(self._budget, now, strict=True)]
         turns = _Turns({False: lower, True: self._budget})
         self._run_all([partial(self._runs, places, *each, turns) for each in by_piece.items()], rng)
-        validations = self._files_to_validate(keys, rng)
-        self._run_all([partial(self._validate_drawn, places, e) for e in validations], rng)
+        drawn = self._files_to_validate(keys, rng)
+        for file, read in [(each, self._reader.validate(self._chain, each)) for each in drawn]:
+            with self._noting(places.piece_from(file.start_key), file.start_key):
+                self._await_valid(file, read)
         wanted.subtract(turns.skipped)
         if any(2 * turns.done.count(kind) < total for kind, total in wanted.items()):
             self.failure = self._error
@@ -173,7 +180,8 @@ class Sample:
         """Validate a piece's new files and compare all its pairs; return whether it could."""
         with self._noting(piece, b""):
             for file in self._chain.new_files(piece.keys):
-                self._validate(file)
+                if file.name not in self._valid:
+                    self._await_valid(file, self._reader.validate(self._chain, file))
             self._pairs[piece] = self.sizes[piece] = 0
             self._run(piece, b"", self._chain.layers(piece.keys), is_short=False)
             return True
@@ -312,15 +320,10 @@ class Sample:
                 left -= file.size
                 yield file
 
-    def _validate_drawn(self, places: Places, file: BackupFile) -> None:
-        with self._noting(places.piece_from(file.start_key), file.start_key):
-            self._validate(file)
-
-    def _validate(self, file: BackupFile) -> None:
-        if file.name not in self._valid:
-            self._check()
-            self._chain.validate(file, lambda size: self._check())
-            self._valid.add(file.name)
+    def _await_valid(self, file: BackupFile, validation: Future[Any]) -> None:
+        self._wait(validation)
+        validation.result()
+        self._valid.add(file.name)
 
     @contextmanager
     def _noting(self, piece: Piece, start: bytes) -> Iterator[None]:

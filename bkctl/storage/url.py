@@ -191,9 +191,10 @@ def split_url(spec: StorageSpec) -> tuple[StorageSpec, str]:
 
 
 class OpenedStorage:
-    """A cache that keeps the most recently requested storage open."""
+    """A cache that keeps the most recently requested storage open; `metrics` counts its calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, metrics: Metrics | None = None) -> None:
+        self._metrics = metrics
         self._spec: StorageSpec | None = None
         self._storage: Storage | None = None
 
@@ -206,7 +207,7 @@ class OpenedStorage:
         if self._storage is None or self._spec != spec:
             if self._storage is not None:
                 self._storage.close()
-            self._storage = open_storage(spec)
+            self._storage = open_storage(spec, self._metrics)
             self._spec = spec
         return self._storage
 

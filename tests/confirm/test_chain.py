@@ -2,10 +2,13 @@
 
 from types import SimpleNamespace
 
+from bkctl.clients.checksum import Sums
+from bkctl.codec.crc64 import crc64
 from bkctl.confirm.chain import Draft, DraftChain
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.noop import NoopStorage
+from tests.support.handmade_backups import MadeBackup, put
 
 
 def empty_chain():
@@ -24,9 +27,12 @@ def test_changes_without_a_full_backups_file_are_cut_by_size():
     assert found == [*changed, (b"\x09", b"\x0a", True)]
 
 
-def test_sums_omit_the_pairs_between_the_ranges():
-    chain = empty_chain()
-    chain.layers = lambda keys: ()
-    chain.pairs = lambda keys, layers: [([(key, b"c") for key in (b"a", b"b", b"c")], b"c\0", 0)]
-    (sums,) = chain.sums(KeySet.of([KeyRange(b"a", b"b"), KeyRange(b"c", b"d")]))
-    assert (sums.kvs, sums.size) == (2, 4)
+def test_sums_omit_the_pairs_between_the_ranges(tmp_path):
+    made = MadeBackup(tmp_path)
+    made.add("write", [put(key, 9, b"c") for key in (b"a", b"b", b"c")])
+    report = SimpleNamespace(
+        name="b", end_ts=9, covered=[SimpleNamespace(keys=ALL_KEYS.span, start_ts=0)]
+    )
+    chain = DraftChain(made.storage, Draft(report, made.files), None, None)
+    sums = sum(chain.sums(KeySet.of([KeyRange(b"a", b"b"), KeyRange(b"c", b"d")])), Sums())
+    assert sums == Sums(crc64(b"ac") ^ crc64(b"cc"), 2, 4)

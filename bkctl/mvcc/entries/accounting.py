@@ -60,7 +60,11 @@ class Accounting:
 
         Each key is counted without its `z` prefix.
         """
-        for keys, own in _group_by_key_length(data_keys.trimmed(1, 0), values):
+        self.add_pairs(data_keys.trimmed(1, 0), values)
+
+    def add_pairs(self, raw_keys: ByteStrings, values: ByteStrings) -> None:
+        """Add pairs with raw user keys to the record count, byte count and checksum."""
+        for keys, own in _group_by_key_length(raw_keys, values):
             rows = keys.padded()
             filled = np.zeros((len(keys), (rows.shape[1] // _WORD + 1) * _WORD), np.uint8)
             filled[:, : rows.shape[1]] = rows

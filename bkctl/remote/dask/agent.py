@@ -62,9 +62,6 @@ def run_numbered(
 
     if job.lowers_priority:
         priority.lower()
-    if isinstance(job.job, StoreJob):
-        job.job.run(job.job.job, emit_numbered, cancelled)
-        return None
     return run_range_job(job.job, emit_numbered, cancelled)
 
 

@@ -43,7 +43,7 @@ from bkctl.remote.dask.sent_jobs import SentJobs, adapted
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.worker.messages import RangeJob, ScanTask
-from bkctl.storage.url import StorageSpec
+from bkctl.storage.url import RELAY, StorageSpec
 from bkctl.store.open_store import SourceOptions
 
 GRACE_SECONDS = 30.0
@@ -189,6 +189,19 @@ class DaskExecutor:
                 self._dispatch(own)
             if events or not self.busy or (until is not None and time.monotonic() >= until):
                 return events
+
+    def readers_of(self, storage: StorageSpec) -> list[int]:
+        return [
+            store_index
+            for store_index, own in enumerate(self._readers)
+            if own.agents
+            and all(self._storage_for(each, storage, None).scheme != RELAY for each in own.agents)
+        ]
+
+    def abandon(self) -> None:
+        for own in self._readers:
+            own.waiting.clear()
+        self._sent.abandon()
 
     def dismiss(self) -> None:
         """Do nothing: the remote backup processes exit when their stores are closed."""

@@ -275,7 +275,7 @@ class WorkerStore:
         The paths are those of the store snapshot, the staging directory and the rate limit file.
         """
         if isinstance(job, StoreJob):
-            if job.place != self._place:
+            if job.place not in ("", self._place):
                 raise WorkerDiedError(
                     "the bkctl process that was reading this store has exited or was restarted"
                 )

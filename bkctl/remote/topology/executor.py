@@ -107,6 +107,8 @@ class TopologyExecutor(DaskExecutor):
         self._if_running = list(if_running)
         self._lost_host_messages: set[str] = set()
         self._specs: dict[tuple[str, StorageSpec, Path | None], StorageSpec] = {}
+        # The directories of this machine that a worker's host has written to without the relay.
+        self._shared: set[tuple[str, str]] = set()
         self._pool: HostPool | None = None
 
     def open_stores(
@@ -195,7 +197,9 @@ class TopologyExecutor(DaskExecutor):
     def _storage_for(
         self, agent: RemoteAgent, spec: StorageSpec, staging: Path | None
     ) -> StorageSpec:
-        is_read = staging is None and self._pool and self._pool.is_reader(agent.worker, spec)
+        directory = agent.worker.address, spec.path
+        is_reader = self._pool is not None and self._pool.is_reader(agent.worker, spec)
+        is_read = staging is None and (is_reader or directory in self._shared)
         if (spec.scheme != "local" or is_read) and not spec.overlay:
             return spec
         key = agent.worker.address, spec, staging
@@ -203,6 +207,8 @@ class TopologyExecutor(DaskExecutor):
             own = spec
             if spec.scheme == "local" and (staging is None or not _is_shared(agent, staging)):
                 own = self._relay.offer(spec, staging)
+            elif spec.scheme == "local":
+                self._shared.add(directory)
             if spec.overlay:
                 holder = StorageSpec("local", str(Path(spec.overlay).parent))
                 own = replace(own, overlay_holder=self._relay.offer(holder, None))

@@ -21,6 +21,7 @@ from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores
 from bkctl.regions.plan import BackupRange
 from bkctl.source.worker.messages import ScanTask
+from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
 
 
@@ -32,7 +33,7 @@ class StoreJob(Struct, frozen=True):
     """Work other than a backup that must run on the machine of a store.
 
     - `store_index`: the store's index.
-    - `place`: identifies the remote store snapshot whose paths `job` contains.
+    - `place`: identifies the remote store snapshot whose paths `job` contains, if it has any.
     - `run`: the function that a worker process calls with `job`, as in a `WorkerPool`.
     - `job`: a struct, whose `StorageSpec` fields are adapted to the store's machine. In a
       `HostPool`, a field `work_dir` becomes a directory there that is removed after the run.
@@ -128,6 +129,12 @@ class Executor(Workers, Protocol):
         self, task: ScanTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
     ) -> list[KeyRange]:
         """Return the keys in `ranges` whose locks cannot be resolved, after `route_locks`."""
+
+    def readers_of(self, storage: StorageSpec) -> list[int]:
+        """Return the indexes of the stores whose workers are alive, and open `storage` directly."""
+
+    def abandon(self) -> None:
+        """Forget the unfinished jobs, which must only read. Further jobs can be submitted."""
 
     def dismiss(self) -> None:
         """Let the workers exit because no more jobs will be submitted, without waiting for them."""

@@ -20,19 +20,26 @@ from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.salvaged_stores import open_salvaged_stores
 from bkctl.raft.stores import Elect, Stores, current_options, open_stores
 from bkctl.regions.plan import BackupRange
+from bkctl.source.dispatch.executor import StoreJob
 from bkctl.source.dispatch.untracked_ssts import check_untracked_ssts
 from bkctl.source.worker.key_routes import NAME as ROUTES
 from bkctl.source.worker.key_routes import encode_routes
 from bkctl.source.worker.messages import RangeJob, ScanTask
+from bkctl.storage.url import StorageSpec
 from bkctl.store.open_store import SourceOptions
 from bkctl.store.snapshot.probe_process import ask_reader
 
 
-def run_range_job(job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> Rest:
-    """Back up the key ranges of a job in a worker process.
+def run_range_job(
+    job: Any, emit: Callable[[Any], None], cancelled: Callable[[], bool]
+) -> Rest | None:
+    """Back up the key ranges of a job in a worker process, or run a `StoreJob`.
 
     The modules that do the work are imported here, so that the parent process need not load them.
     """
+    if isinstance(job, StoreJob):
+        job.run(job.job, emit, cancelled)
+        return None
     from bkctl.source.worker.main import begin_job
 
     return begin_job(job, emit, cancelled)
@@ -188,6 +195,12 @@ class LocalExecutor:
         self, task: ScanTask, ranges: Sequence[BackupRange], is_cancelled: Callable[[], bool]
     ) -> list[KeyRange]:
         return list_undecided_keys(RangeJob(task, tuple(enumerate(ranges))), is_cancelled)
+
+    def readers_of(self, storage: StorageSpec) -> list[int]:
+        return [0]  # All stores share the workers.
+
+    def abandon(self) -> None:
+        self.pool.terminate()
 
     def dismiss(self) -> None:
         self.pool.dismiss()

@@ -17,6 +17,7 @@ from tests.support.small_batches.sitecustomize import VARIABLE
 # A limit that a whole batch must fit belongs here too: smaller batches alone hide its faults.
 _SHRUNK = """
 backup.incremental.lineage _READ_CHUNK_BYTES:64
+backup.read_workers _JOB_BYTES
 codec.batch_join _PADDED_BYTES:256
 codec.crc64 _LONG:16 _CACHED:4096
 codec.json_struct _SHORT_BYTES
@@ -24,6 +25,7 @@ codec.json_text _RUN_BYTES:64
 codec.proto.strict _SMALL
 codec.stream CHUNK:16
 codec.strings _FEW _FEW_ROWS _NARROW _GAP _FAR _CACHED:2048 _HANDFUL
+confirm.reader _FIRST_BYTES _OPENING_BYTES
 export.formats.csv_sql _STATEMENT_BYTES:64
 export.model.request PIECE_SIZE:16384
 export.output.files _DICTIONARY_BYTES:64 _HUGE_VALUE_BYTES:256
@@ -105,7 +107,7 @@ source.scan.run _SEGMENTS:4
 source.worker.key_lists _OBJECT_BYTES:256
 source.worker.main _SHARED_RANGES
 source.worker.raw_range PLAIN_FILE_SIZE:16384
-source.worker.txn_range _SEGMENTS_PER_RANGE:2
+source.worker.txn_range _SEGMENTS_PER_RANGE:2 _KEPT_BYTES:256
 source.worker.undecided_locks _BATCH
 source.worker.uploader MAX_IN_FLIGHT SMALL_BYTES
 sst.check.salvage _PLAIN_BYTES:256 _PIECE:256 _BLOCKS_AT_A_TIME
