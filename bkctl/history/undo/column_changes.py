@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -55,6 +55,11 @@ class ColumnChanges:
         if columns.has_conversions or columns.added or columns.dropped:
             for batch in writes.batches(_UPDATES):
                 self._examine(batch)
+
+    @property
+    def pinned(self) -> Iterable[int]:
+        """The positions of the columns whose values `checked` may object to."""
+        return range(len(self._sql.stored)) if self._columns.has_conversions else self._narrowed
 
     def describe_dropped(self) -> str:
         """Return a warning that names the columns to revert that were since dropped, or ""."""

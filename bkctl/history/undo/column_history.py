@@ -122,13 +122,16 @@ class ColumnHistory:
                     ((self._id, column.id, old[n], new[n]) for n in both if times[n] < until),
                 )
 
+    def shown(self, column: Column) -> Column:
+        """Return the form of a column by which its stored values are read."""
+        return next((e for e in self._forms[column.id] if loses_top_bit(e, column)), column)
+
     def literals(self, column: Column, rows: TableRows) -> list[str]:
         """Return a column's values as SQL literals in its newest type.
 
         The literal of a value that cannot be converted ends with `OLD_TYPE`.
         """
-        shown = next((e for e in self._forms[column.id] if loses_top_bit(e, column)), column)
-        found = literals(shown, rows.cells(column))
+        found = literals(self.shown(column), rows.cells(column))
         if former := self._former.get(column.id):
             old = self.literals(former, rows)
             for n in np.flatnonzero(~rows.stores(column)).tolist():

@@ -104,7 +104,9 @@ class Constraints:
         self.is_parent = any(each.role is Role.PARENT for each in self._foreign)
         used = sorted({n for each in self._all for n, _ in each.parts})
         has_partial = any(each.partial is not None for each in self._all)
-        self._inputs_of = picker(range(len(self._columns)) if has_partial else used)
+        self.inputs = range(len(self._columns)) if has_partial else used
+        """The positions of the columns that determine a row's tokens."""
+        self._inputs_of = picker(self.inputs)
         self._recent: dict[Row, Set[Token]] = {}
         referenced = {
             one for each in self._foreign if each.role is Role.PARENT for one in each.parts

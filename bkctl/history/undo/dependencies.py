@@ -151,7 +151,10 @@ _EXCLUDED_CASCADES = f"""
 
 
 class DecidedRow(Struct, frozen=True, gc=False, array_like=True):
-    """A row to revert, with the decision made for it before dependencies on other rows apply."""
+    """A row to revert, with the decision made for it before dependencies on other rows apply.
+
+    If it has `columns`, its rows are narrow ones of these columns, and it depends on no other row.
+    """
 
     table: str
     before: Row | None
@@ -161,6 +164,7 @@ class DecidedRow(Struct, frozen=True, gc=False, array_like=True):
     is_overwritten: bool = False
     time_zone: str = UTC
     assumptions: Sequence[str] = ()
+    columns: Sequence[int] = ()
 
     @property
     def states(self) -> tuple[Row | None, ...]:
@@ -180,9 +184,11 @@ class CandidateRow(Struct, frozen=True, gc=False):
     is_exchanged: bool
 
 
-def sole_reversal(table: str, before: Row | None, after: Row | None) -> DecidedRow:
+def sole_reversal(
+    table: str, before: Row | None, after: Row | None, columns: Sequence[int] = ()
+) -> DecidedRow:
     """Return the decision for a row whose only write is to be reverted: it becomes `before`."""
-    return DecidedRow(table, before, after, after, RowDecision(before))
+    return DecidedRow(table, before, after, after, RowDecision(before), columns=columns)
 
 
 class _Other(Struct, frozen=True, gc=False):
@@ -227,7 +233,7 @@ class Dependencies:
         batch: list[tuple[object, ...]] = []
         for row in rows:
             outcome = row.outcome
-            sole = outcome.table, outcome.before, outcome.after
+            sole = outcome.table, outcome.before, outcome.after, outcome.columns
             is_sole = outcome == sole_reversal(*sole)
             batch.append((row.id, sole if is_sole else _Other(outcome)))
             if have_tokens or row.is_exchanged:
@@ -340,4 +346,6 @@ class Dependencies:
 
 _ENCODER, _OUTCOME = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(DecidedRow)
 # A row has its ID, and either the arguments of `sole_reversal`, which are shorter, or its decision.
-_BATCH = msgspec.msgpack.Decoder(list[tuple[int, tuple[str, Row | None, Row | None] | _Other]])
+_BATCH = msgspec.msgpack.Decoder(
+    list[tuple[int, tuple[str, Row | None, Row | None, tuple[int, ...]] | _Other]]
+)

@@ -10,13 +10,11 @@ false positives only cost time.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import compress
-from operator import ne
 
 import numpy as np
 
 from bkctl.codec.strings import I64, U8, Mask
-from bkctl.history.undo.decide import picker
+from bkctl.history.undo.decide import differing, picker
 from bkctl.history.undo.table_writes import RowWrite, TableWrites
 
 SCHEMA = """
@@ -38,10 +36,12 @@ class _BloomFilter:
 
     def may_have(self, hashes: I64) -> Mask:
         places, masks = self._places(hashes)
-        return np.asarray(self._bits[places] & masks, np.bool_)
+        return np.asarray((self._bits[places] & masks).reshape(2, -1).all(axis=0))
 
     def _places(self, hashes: I64) -> tuple[I64, U8]:
-        return (hashes >> 3) % len(self._bits), (1 << (hashes & 7)).astype(np.uint8)
+        """Return the bytes and bit masks for one half of each hash, and then for the other."""
+        halves = np.concatenate((hashes, hashes >> 32))
+        return (halves >> 3) % len(self._bits), (1 << (halves & 7)).astype(np.uint8)
 
 
 def find_lookalikes(writes: TableWrites) -> None:
@@ -63,11 +63,14 @@ def find_lookalikes(writes: TableWrites) -> None:
 
 def _hashes(batch: Iterable[RowWrite], content: Sequence[int]) -> I64:
     """Return (ID, lost, gained) for the content of each update, and for each changed column."""
-    content_of, places, found = picker(content), range(len(content)), list[int]()
+    content_of, is_content, found = picker(content), set(content).__contains__, list[int]()
     for each in batch:
         if (before := each.write.before) and (after := each.write.after):
-            id, txn, old, new = each.id, each.txn, content_of(before), content_of(after)
-            found += id, hash((txn, old)), hash((txn, new))
-            for n in compress(places, map(ne, old, new)):
-                found += id, hash((txn, n, old[n], new[n])), hash((txn, n, new[n], old[n]))
+            id, txn, columns = each.id, each.txn, each.columns or range(len(before))
+            lost, gained = each.contents or (hash(content_of(before)), hash(content_of(after)))
+            found += id, hash((txn, lost)), hash((txn, gained))
+            for at in differing(before, after):
+                if is_content(n := columns[at]):
+                    old, new = before[at], after[at]
+                    found += id, hash((txn, n, old, new)), hash((txn, n, new, old))
     return np.array(found, np.int64).reshape(-1, 3)

@@ -33,6 +33,7 @@ from bkctl.history.undo.decide import (
     MAYBE_WRITTEN,
     ROW_DELETED,
     Author,
+    Row,
     RowDecision,
     RowHistory,
 )
@@ -46,6 +47,7 @@ from bkctl.history.undo.dependencies import (
 from bkctl.history.undo.index_entries import ChangedIndexEntries
 from bkctl.history.undo.live_table import LiveTables
 from bkctl.history.undo.marks import marked_transactions
+from bkctl.history.undo.narrow_updates import NarrowUpdates
 from bkctl.history.undo.parent_locks import ParentLocks
 from bkctl.history.undo.reloads import RELOADS
 from bkctl.history.undo.restored import NOT_RESTORED, describe_older_commits, restored_until
@@ -272,11 +274,6 @@ class _Planner:
         if is_reverted and writes.has_later_locks():
             self._read_checks(sql.name.lower())
             self._parent_locks.find_updates(self._history, writes, constraints)
-        if self._request.has_same_keys and sql.primary:
-            moves.match_primary_keys(writes)
-        else:
-            is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
-            moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         omissions, has_same_keys = self._plan.omissions, self._request.has_same_keys
         safeguards = Safeguards(
             live,
@@ -287,11 +284,24 @@ class _Planner:
             omissions,
             has_same_keys=has_same_keys,
         )
+        if is_reverted:
+            pinned = *constraints.inputs, *self._column_changes[sql.name].pinned, *safeguards.pinned
+            writes.narrow = NarrowUpdates.of(sql, set(pinned))
+        if self._request.has_same_keys and sql.primary:
+            moves.match_primary_keys(writes)
+        else:
+            is_net, has_opaque_index = self._history.is_net, constraints.has_opaque_index
+            moves.find_moves(writes, is_net=is_net, has_opaque_index=has_opaque_index)
         if is_reverted and safeguards.unreadable and not has_same_keys:
             self._plan.add_remark(Assumption(sql.name, None, _NOT_MOVED))
         is_selected, waiting, size = False, list[CandidateRow](), 0
         for first, later in _by_identity(writes.by_row()):
-            if later is None and is_reverted and _is_plain(writes, first):
+            if first.columns:
+                write = first.write
+                outcome = sole_reversal(sql.name, write.before, write.after, first.columns)
+                candidate = CandidateRow(next(self._ids), write.ts, outcome, False)
+                size += first.size
+            elif later is None and is_reverted and _is_plain(writes, first):
                 candidate = self._revert_sole_write(writes, constraints, first)
                 size += first.size
             else:
@@ -455,16 +465,17 @@ class _Planner:
             self._needs_tokens = is_moved or any(
                 each.outcome.decision.is_uncertain or constraints.may_change(each.outcome.states)
                 for each in rows
+                if not each.outcome.columns
             )
             batches = dependencies.outcomes() if self._needs_tokens else ()
             for id, outcome in chain.from_iterable(batches):
                 earlier = self._constraints[outcome.table]
-                dependencies.add_tokens(id, earlier.tokens(outcome.states, is_moved=False))
+                dependencies.add_tokens(id, earlier.tokens(self._states(outcome), is_moved=False))
         dependencies.add_outcomes(rows, have_tokens=have_tokens)
         for row in rows:
             outcome = row.outcome
             if have_tokens and self._needs_tokens:
-                tokens = constraints.tokens(outcome.states, is_moved=is_moved)
+                tokens = constraints.tokens(self._states(outcome), is_moved=is_moved)
                 dependencies.add_tokens(row.id, tokens)
             if row.is_exchanged:
                 last = outcome.decision.wanted or outcome.current
@@ -473,11 +484,20 @@ class _Planner:
                 lost_at = row.since if is_lost else None
                 self._whereabouts.add_row(row.id, outcome.table, where, lost_at)
 
+    def _states(self, outcome: DecidedRow) -> Sequence[Row | None]:
+        """Return the states of a row, with each column at its own position."""
+        if not outcome.columns:
+            return outcome.states
+        # The versions of a narrow row agree in the columns of all constraints.
+        return [self._statements[outcome.table].widened(outcome.columns, outcome.current)] * 4
+
     def _steps(self, verdict: DependencyResult) -> list[Step]:
         """Return the statements that revert a row, and add its conflict, if any, to the plan."""
         outcome, plan = verdict.outcome, self._plan
         sql, decision, current = self._statements[outcome.table], outcome.decision, outcome.current
         wanted, reason = decision.wanted, decision.reason
+        if outcome.columns:
+            return [sql.narrow_step(outcome.columns, current, wanted)]
         self._add_hints(verdict)
         # An uncertain row that looks unchanged can be another row with the same values.
         if verdict.blocked is not None and (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -66,6 +66,13 @@ class Safeguards:
         self._counted = sql.places.get(self._counters.column)
         self.remaining: set[str] = set()
 
+    @property
+    def pinned(self) -> Iterable[int]:
+        """The positions of the columns that an update must keep if it is to need no check."""
+        if self._checks_all or self.unreadable:
+            return range(len(self._sql.stored))
+        return () if self._counted is None else (self._counted,)
+
     def check(self, rows: Sequence[CandidateRow]) -> Iterator[CandidateRow]:
         """Yield each row with the time zone to revert it in, or as a conflict if that is unsafe."""
         if not (self._checks_all or self.unreadable or any(map(self._has_high_id, rows))):
@@ -77,6 +84,9 @@ class Safeguards:
         lacks_entries = bool(asked and self._omissions.keys & self._index_keys)
         for row, condition in zip(rows, conditions, strict=True):
             outcome, zone = row.outcome, zones.get(condition)
+            if outcome.columns:
+                yield row
+                continue
             reason = self._describe_loss(outcome) or self._describe_harm(row)
             if condition and lacks_entries:
                 reason = reason or UNREADABLE
@@ -99,7 +109,7 @@ class Safeguards:
 
     def _has_high_id(self, row: CandidateRow) -> bool:
         """Return whether the change or its undo brings a counter near its limit."""
-        if (n := self._counted) is None:
+        if (n := self._counted) is None or row.outcome.columns:
             return False
         after, wanted = row.outcome.after, row.outcome.decision.wanted
         is_changed = not (after and wanted and wanted[n] == after[n])

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from calendar import monthrange
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from itertools import compress, repeat
 from operator import ne
@@ -80,9 +80,9 @@ class TableStatements:
     - `numeric`: of numbers and times.
     - `content`: of the columns that stay as they are when a row only moves to another key.
 
-    `generated` are the positions of the stored generated columns in a row. `safe_row_id` returns
-    the row ID under which to insert a row, and `has_substitutes` means that an earlier undo has
-    used other IDs than the rows had.
+    `stored` are the columns of a row, and `generated` the positions of the generated ones.
+    `safe_row_id` returns the row ID under which to insert a row, and `has_substitutes` means that
+    an earlier undo has used other IDs than the rows had.
     """
 
     def __init__(
@@ -104,16 +104,16 @@ class TableStatements:
         self.is_clustered, self.is_partitioned = self.model.is_clustered, bool(info.partitions)
         self._names = [quoted(each.name.text) for each in self.columns]
         generated = [each for each in self.model.columns if each.generated_expr_string]
-        self._stored = [*self.columns, *(each for each in generated if each.generated_stored)]
-        self._folded = [each.name.folded for each in self._stored]
-        self._exact = [exact_value(each) for each in self._stored]
+        self.stored = [*self.columns, *(each for each in generated if each.generated_stored)]
+        self._folded = [each.name.folded for each in self.stored]
+        self._exact = [exact_value(each) for each in self.stored]
         self._enums = [n for n, each in enumerate(self.columns) if each.type.kind == kinds.ENUM]
         self.places = {each.name.folded: n for n, each in enumerate(self.columns)}
         self._accounts = AccountColumns.of(self.name, self.places)
         self.primary = self.sources_of(each.name.folded for each in self.model.primary_columns)
         self._dates = self.sources_of(self.expressions.partition_dates)
         self.automatic = {n for n, each in enumerate(self.columns) if each.has(ON_UPDATE_NOW)}
-        self.generated = range(len(self.columns), len(self._stored))
+        self.generated = range(len(self.columns), len(self.stored))
         self._inputs = {n: self.sources_of([self._folded[n]]) for n in self.generated}
         numeric = kinds.NUMBERS | kinds.MOMENTS
         self.numeric = {n for n, each in enumerate(self.columns) if each.type.kind in numeric}
@@ -185,16 +185,44 @@ class TableStatements:
         """Decode pairs of a row key and stored value into rows of SQL literals."""
         keys = [key for key, _ in images]
         with self.stored_rows(images) as rows:
-            values = {each.id: self.literals(each, rows) for each in self._stored}
-            if self.is_clustered:
-                places = list(map(bytes.hex, keys))
-                for n, each in enumerate(self.model.primary_columns):
-                    head = f"{' AND' if n else ''} {_key_comparison(each)} "
-                    own = values.get(each.id) or self.literals(each, rows)
-                    places = [f"{a}{head}{b}" for a, b in zip(places, own, strict=True)]
-            else:
-                places = [f"{key.hex()} {self._row_id_condition(row_id_of(key))}" for key in keys]
+            values = {each.id: self.literals(each, rows) for each in self.stored}
+            places = self.places_of(keys, rows, values)
         return list(zip(*values.values(), places, strict=True))
+
+    def places_of(
+        self, keys: Sequence[bytes], rows: TableRows, known: Mapping[int, list[str]]
+    ) -> list[str]:
+        """Return the last field of each row. `known` has some columns' literals, by their IDs."""
+        if not self.is_clustered:
+            return [f"{key.hex()} {self._row_id_condition(row_id_of(key))}" for key in keys]
+        places = list(map(bytes.hex, keys))
+        for n, each in enumerate(self.model.primary_columns):
+            head = f"{' AND' if n else ''} {_key_comparison(each)} "
+            own = known.get(each.id) or self.literals(each, rows)
+            places = [f"{a}{head}{b}" for a, b in zip(places, own, strict=True)]
+        return places
+
+    @property
+    def pinned(self) -> set[int]:
+        """The positions of the columns that an UPDATE depends on, even if it does not set them."""
+        if self.automatic or self._accounts or self.expressions.needs_zone:
+            return set(range(len(self.stored)))
+        return {*self.primary, *self._dates, *self.generated}
+
+    def widened(self, columns: Sequence[int], narrow: Row | None) -> Row:
+        """Return a narrow row of the `columns` as a row in which the other literals are empty."""
+        assert narrow is not None
+        row = [""] * (len(self.stored) + 1)
+        for n, literal in zip(columns, narrow, strict=False):
+            row[n] = literal
+        row[-1] = narrow[-1]
+        return tuple(row)
+
+    def narrow_step(self, columns: Sequence[int], current: Row | None, wanted: Row | None) -> Step:
+        """Return the UPDATE that `steps` would, from narrow rows of the `columns`."""
+        changed = tuple(compress(columns, map(ne, current or (), wanted or ())))
+        now = self.widened(columns, current)
+        return self._step(_UPDATE, changed, (now, now, self.widened(columns, wanted)), UTC)
 
     def literals(self, column: Column, rows: TableRows) -> list[str]:
         """Return a column's values as SQL literals, in the form that `decode` uses."""
@@ -377,7 +405,7 @@ class TableStatements:
         if form := self._forms.get(key := (action, source, columns, is_uncertain)):
             return form
         # Each placeholder is a value's position, and a row's last field is its place.
-        width = len(self._stored) + 1
+        width = len(self.stored) + 1
         marks = tuple(f"{_CUT}{n}{_CUT}" for n in range(2 * width))
         current, wanted = marks[:width], marks[width:]
         if action is _UPDATE:

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from typing import Any
 
 import msgspec
+import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import compose
+from bkctl.errors import CorruptionError
 from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.scratch import Inserter
 from bkctl.history.undo.decide import Author, Row, Write
+from bkctl.history.undo.narrow_updates import NarrowUpdates
 from bkctl.history.undo.row_ids import rows_by_original_id
 from bkctl.history.undo.statements import TableStatements
 from bkctl.keys import NO_KEYS, KeySet
@@ -54,8 +57,10 @@ _TENANT = """coalesce((
     ORDER BY tenants.ts DESC LIMIT 1
 ), w.key)"""
 _WRITE = "w.id, w.ts, w.txn, w.author, w.is_lock"
-_IN_PLACE = f"""
-    SELECT w.key, w.before, w.key, w.after, w.key, w.doubt, {_WRITE} FROM writes AS w ORDER BY id
+_ALL = f"SELECT w.key, w.before, w.key, w.after, w.key, w.doubt, {_WRITE} FROM writes AS w"
+_NEIGHBORS = """
+    SELECT (SELECT key FROM writes WHERE id < ? ORDER BY id DESC LIMIT 1),
+        (SELECT key FROM writes WHERE id > ? ORDER BY id LIMIT 1)
 """
 _FLAGGED = " UNION ".join(
     f"SELECT id FROM {name} WHERE id BETWEEN ?1 AND ?2"
@@ -74,7 +79,8 @@ class RowWrite(Struct, frozen=True, gc=False, array_like=True):
     """A write or lock, attributed to the row `identity` even if the row has changed its key.
 
     `size` is the length of its stored values. Writes that may have swapped rows with each other
-    share a token in `ties`.
+    share a token in `ties`. With `columns`, the write has narrow rows of these columns. `contents`
+    are the hashes of an update's old and new content, if its table has narrow rows.
     """
 
     id: int
@@ -86,6 +92,8 @@ class RowWrite(Struct, frozen=True, gc=False, array_like=True):
     ties: Sequence[bytes] = ()
     is_unrelated: bool = False
     is_assumed: bool = False
+    columns: tuple[int, ...] = ()
+    contents: tuple[int, int] | None = None
 
 
 _BATCH = msgspec.msgpack.Decoder(list[RowWrite])
@@ -104,6 +112,8 @@ class TableWrites:
         """Whether an earlier undo has restored the original values of any key."""
         self.has_moves = False
         """Whether any row has moved; known once `by_row` has started."""
+        self.narrow: NarrowUpdates | None = None
+        """What makes narrow rows of the plain updates to revert, or None if none may be narrow."""
         for name in _TABLES:
             database.execute(f"DELETE FROM {name}")
 
@@ -197,7 +207,7 @@ class TableWrites:
 
     def decode_ahead(self) -> Iterator[list[RowWrite]]:
         """Yield all writes in batches, and keep their SQL literals for `by_row`."""
-        for batch in self._row_writes(_IN_PLACE):
+        for batch in self._in_place():
             stored = msgspec.msgpack.encode(batch)
             self.database.execute("INSERT INTO literals VALUES (?)", (stored,))
             yield batch
@@ -208,12 +218,13 @@ class TableWrites:
         run = self.database.execute
         self.has_moves = self._follow_moves()
         if self.has_moves:
-            for batch in self._row_writes(_WITH_MOVES):
-                yield from map(self._with_findings, batch)
+            for records in self.batches(_WITH_MOVES):
+                yield from map(self._with_findings, self._row_writes(records))
         else:
             stored = (_BATCH.decode(each) for (each,) in run("SELECT batch FROM literals"))
-            for batch in stored if self._is_decoded else self._row_writes(_IN_PLACE):
+            for batch in stored if self._is_decoded else self._in_place():
                 if flagged := {id for (id,) in run(_FLAGGED, (batch[0].id, batch[-1].id))}:
+                    self._widen(batch, flagged)
                     yield from (self._with_findings(e) if e.id in flagged else e for e in batch)
                 else:
                     yield from batch
@@ -229,15 +240,63 @@ class TableWrites:
             each, write=write, ties=ties, is_unrelated=is_unrelated, is_assumed=is_assumed
         )
 
-    def _row_writes(self, query: str) -> Iterator[list[RowWrite]]:
-        for batch in self.batches(query):
-            found = []
-            for record, (before, after) in zip(batch, self._decode(batch), strict=True):
-                _, old, _, new, identity, doubt, id, ts, txn, author, is_lock = record
-                write = Write(ts, author, before, after, False, doubt)
-                size = len(old or b"") + len(new or b"")
-                found.append(RowWrite(id, identity, write, is_lock == 1, txn, size))
-            yield found
+    def _widen(self, batch: list[RowWrite], ids: Set[int]) -> None:
+        """Give all columns to the narrow writes in `batch` that have one of the `ids`."""
+        places = [at for at, each in enumerate(batch) if each.columns and each.id in ids]
+        query = f"{_ALL} WHERE id = ?"
+        records = [self.database.execute(query, (batch[at].id,)).fetchone() for at in places]
+        for at, each in zip(places, self._row_writes(records), strict=True):
+            batch[at] = each
+
+    def _in_place(self) -> Iterator[list[RowWrite]]:
+        """Yield all writes in batches, each under its own key."""
+        for batch in self.batches(f"{_ALL} ORDER BY id"):
+            yield self._narrowed(batch, self.narrow) if self.narrow else self._row_writes(batch)
+
+    def _narrowed(self, batch: Sequence[Sequence[Any]], narrow: NarrowUpdates) -> list[RowWrite]:
+        """Return the writes of `batch`, with narrow rows for the sole, plain updates to revert."""
+        places = [at for at, each in enumerate(batch) if each[1] and each[3]]
+        if not places:
+            return self._row_writes(batch)
+        ends = batch[0][6], batch[-1][6]
+        previous, following = self.database.execute(_NEIGHBORS, ends).fetchone()
+        keys, selected = [previous, *(each[0] for each in batch), following], Author.SELECTED
+        is_sole = np.array(
+            [
+                keys[at] != key != keys[at + 2] and author == selected and not doubt
+                for at, (key, _, _, _, _, doubt, _, _, _, author, _) in enumerate(batch)
+            ]
+        )
+        updates = [(batch[at][0], batch[at][1], batch[at][3]) for at in places]
+        try:
+            compared = narrow.compare(updates, is_sole[places])
+        except CorruptionError:
+            self._row_writes(batch)  # This names the first corrupt row, also among the others.
+            raise
+        short = dict(zip(places, compared.narrow, strict=True))
+        contents = dict(zip(places, zip(compared.lost, compared.gained, strict=True), strict=True))
+        whole = iter(self._row_writes([e for at, e in enumerate(batch) if not short.get(at)]))
+        found = []
+        for at, (key, old, _, new, _, _, id, ts, txn, author, _) in enumerate(batch):
+            if rows := short.get(at):
+                write, size = Write(ts, author, rows[1], rows[2]), len(old) + len(new)
+                found.append(
+                    RowWrite(
+                        id, key, write, False, txn, size, columns=rows[0], contents=contents[at]
+                    )
+                )
+            else:
+                found.append(replace(next(whole), contents=contents.get(at)))
+        return found
+
+    def _row_writes(self, batch: Sequence[Sequence[Any]]) -> list[RowWrite]:
+        found = []
+        for record, (before, after) in zip(batch, self._decode(batch), strict=True):
+            _, old, _, new, identity, doubt, id, ts, txn, author, is_lock = record
+            write = Write(ts, author, before, after, False, doubt)
+            size = len(old or b"") + len(new or b"")
+            found.append(RowWrite(id, identity, write, is_lock == 1, txn, size))
+        return found
 
     def _decode(self, batch: Sequence[Sequence[Any]]) -> Iterator[tuple[Row | None, Row | None]]:
         """Return the old and the new row of each record. A repeated image is decoded once."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.codec.strings import ByteStrings, Mask
+from bkctl.codec.strings import I64, U8, ByteStrings, Mask
 from bkctl.errors import CorruptionError
 
 SLACK = 16
@@ -35,5 +35,15 @@ class Cells(Struct, frozen=True):
     """
 
     values: ByteStrings
+    is_null: Mask
+    is_missing: Mask
+
+
+class CellGrid(Struct, frozen=True):
+    """The `Cells` of several columns, as matrices with a line for each row."""
+
+    data: U8
+    starts: I64
+    lengths: I64
     is_null: Mask
     is_missing: Mask

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import numpy as np
 
 from bkctl.codec.strings import I64, ByteStrings, distinct, gather
-from bkctl.tidb.row.cells import SLACK, Cells, DamagedRowError
+from bkctl.tidb.row.cells import SLACK, CellGrid, Cells, DamagedRowError
 from bkctl.tidb.row.datums import read_datum
 from bkctl.tidb.row.format_v1 import OldRows
 from bkctl.tidb.row.format_v2 import NewRows
@@ -29,11 +29,11 @@ _TEXT = b"\x01"
 class StoredRows:
     """A batch of stored TiDB rows, in row format 1 or 2, that is decoded one column at a time.
 
-    A corrupt row raises DamagedRowError.
+    `data` is the buffer that holds their values. A corrupt row raises DamagedRowError.
     """
 
     def __init__(self, rows: ByteStrings) -> None:
-        self._count, self._data = len(rows), rows.data
+        self._count, self.data = len(rows), rows.data
         self._groups = list(self._grouped(rows)) if len(rows) else []
 
     def __len__(self) -> int:
@@ -50,7 +50,26 @@ class StoredRows:
                 found = rows.cells(column_id)
             starts[places], lengths[places] = found.values.starts, found.values.lengths
             is_null[places], is_missing[places] = found.is_null, found.is_missing
-        return Cells(ByteStrings(self._data, starts, lengths), is_null, is_missing)
+        return Cells(ByteStrings(self.data, starts, lengths), is_null, is_missing)
+
+    def grid(self, column_ids: I64) -> CellGrid | None:
+        """Return the values of one or more columns, or None if any row is in format 1."""
+        found = []
+        for places, rows in self._groups:
+            if isinstance(rows, OldRows):
+                return None
+            with _mapping_row_indexes(places):
+                found.append(rows.grid(column_ids))
+        if len(found) < 2:
+            return found[0] if found else None
+        order = np.concatenate([places for places, _ in self._groups]).argsort()
+        return CellGrid(
+            self.data,
+            np.concatenate([each.starts for each in found])[order],
+            np.concatenate([each.lengths for each in found])[order],
+            np.concatenate([each.is_null for each in found])[order],
+            np.concatenate([each.is_missing for each in found])[order],
+        )
 
     def _grouped(self, rows: ByteStrings) -> Iterator[tuple[I64, NewRows | OldRows]]:
         """Group stored rows by row format, and yield each group's row indexes and decoder."""
@@ -61,12 +80,12 @@ class StoredRows:
             places = np.flatnonzero(~is_new)
             with _mapping_row_indexes(places):
                 old = OldRows(rows.take(places))
-            self._data = old.data
+            self.data = old.data
             yield places, old
         elif int((rows.starts + rows.lengths).max()) + SLACK > len(rows.data):
-            self._data = np.concatenate((rows.data, np.zeros(SLACK, np.uint8)))
+            self.data = np.concatenate((rows.data, np.zeros(SLACK, np.uint8)))
         if is_new.any():
-            rows = ByteStrings(self._data, rows.starts, rows.lengths, rows.width)
+            rows = ByteStrings(self.data, rows.starts, rows.lengths, rows.width)
             yield from _group_by_shape(rows, np.flatnonzero(is_new))
 
 

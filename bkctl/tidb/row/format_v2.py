@@ -12,7 +12,7 @@ from __future__ import annotations
 import numpy as np
 
 from bkctl.codec.strings import I64, U8, ByteStrings, gather
-from bkctl.tidb.row.cells import Cells, DamagedRowError
+from bkctl.tidb.row.cells import CellGrid, Cells, DamagedRowError
 
 _HEAD = 6
 
@@ -69,6 +69,31 @@ class NewRows:
             rows, places = rows[has_value], places[has_value]
             starts[rows], lengths[rows] = self._locate_in_rows(rows, places)
         return Cells(ByteStrings(self._data, starts, lengths), is_null, is_missing)
+
+    def grid(self, column_ids: I64) -> CellGrid:
+        """Return the values of several columns, which is much faster than one after another."""
+        ids, width = self._ids[:1] if self._is_alike else self._ids, len(column_ids)
+        known = np.full(column_ids.max() + 2, width)
+        known[column_ids] = np.arange(width)
+        order, slots = np.arange(ids.shape[1]), known.take(ids, mode="clip")
+        slots[order >= self._column_counts[: len(ids), None]] = width
+        places = np.full((len(ids), width + 1), -1)
+        np.put_along_axis(places, slots, order[None], axis=1)
+        places = places[:, :width]
+        has_value = (places >= 0) & (places < self._valued[: len(ids), None])
+        bounds = np.zeros((len(self._ends), self._ends.shape[1] + 1), self._ends.dtype)
+        bounds[:, 1:] = self._ends
+        firsts = places * has_value
+        if self._is_alike:
+            begins, ends = (bounds.take(each[0], axis=1) for each in (firsts, firsts + has_value))
+        else:
+            firsts += np.arange(len(bounds))[:, None] * bounds.shape[1]
+            begins, ends = bounds.take(firsts), bounds.take(firsts + has_value)
+        if (is_wrong := (begins > ends).any(axis=1) | (ends.max(axis=1) > self._room)).any():
+            raise _misplaced(int(is_wrong.argmax()))
+        is_missing = np.broadcast_to(places < 0, begins.shape)
+        starts, lengths = self._values_at[:, None] + begins, (ends - begins).astype(np.int64)
+        return CellGrid(self._data, starts, lengths, ~(has_value | is_missing), is_missing)
 
     def _locate_in_all_rows(self, place: int) -> tuple[I64, I64]:
         """Return the start offset and length of the value at position `place` in every row."""

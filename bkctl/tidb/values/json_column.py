@@ -128,7 +128,10 @@ class _Tree:
         # For the members of objects: their indexes, and the offsets and lengths of their names.
         self._names: list[tuple[I64, I64, I64]] = [(_NOTHING, _NOTHING, _NOTHING)]
         starts = self._ends - documents.lengths
-        found, start = [(self._data[starts], starts + 1, np.arange(len(starts)))], 0
+        found: list[tuple[U8, I64, I64]] = [
+            (self._data[starts], starts + 1, np.arange(len(starts)))
+        ]
+        start = 0
         while True:
             kinds, at, owners = found[-1]
             is_outside = at + _SIZES.take(kinds) > self._ends.take(owners)

@@ -7,12 +7,12 @@ in neither           the row is older than the column, and has the default it wa
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import I64, ByteStrings, Mask
+from bkctl.codec.strings import I64, ByteStrings, Mask, shared_buffer
 from bkctl.tidb.row.cells import SLACK
 from bkctl.tidb.row.decode import StoredRows
 from bkctl.tidb.row.handles import Handles
@@ -56,6 +56,32 @@ class TableRows:
     def stores(self, column: Column) -> Mask:
         """Return a mask of the rows whose stored value contains `column`."""
         return ~self._rows.cells(column.id).is_missing
+
+    def side_by_side(self, groups: Sequence[Sequence[Column]]) -> Iterator[ColumnCells]:
+        """Yield the values of each group of columns: the first row's, the second's, and so on."""
+        grid = self._rows.grid(np.array([each.id for group in groups for each in group]))
+        stop = 0
+        for group in groups:
+            own, stop = slice(stop, stop + len(group)), stop + len(group)
+            if grid is not None and not grid.is_missing[:, own].any():
+                starts, lengths = grid.starts[:, own].ravel(), grid.lengths[:, own].ravel()
+                values = ByteStrings(grid.data, starts, lengths)
+                yield ColumnCells(values, grid.is_null[:, own].ravel())
+            else:
+                yield self._interleaved(group) if len(group) > 1 else self.cells(group[0])
+
+    def _interleaved(self, columns: Sequence[Column]) -> ColumnCells:
+        pieces, nulls, stored = [], [], self._rows.data
+        # A column with defaults can have its own copy of all rows, which must not be kept.
+        for cells in map(self.cells, columns):
+            pieces.append(cells.values if cells.values.data is stored else cells.values.compact())
+            nulls.append(cells.is_null)
+        if any(each.data is not stored for each in pieces):
+            pieces = [each.compact() if each.data is stored else each for each in pieces]
+        data, starts = shared_buffer(pieces)
+        lengths = np.stack([each.lengths for each in pieces], axis=1).ravel()
+        values = ByteStrings(data, np.stack(starts, axis=1).ravel(), lengths)
+        return ColumnCells(values, np.stack(nulls, axis=1).ravel())
 
     def cells(self, column: Column) -> ColumnCells:
         """Return a column's values for all rows.

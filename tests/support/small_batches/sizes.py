@@ -39,6 +39,7 @@ history.summary _MAX_PADDED
 history.undo.apply _SORTED_GROUPS
 history.undo.locks _GUARDS_AT_ONCE
 history.undo.lookalikes _MOST_FILTER_BYTES
+history.undo.narrow_updates _CELLS_AT_ONCE:64
 history.undo.plan _BATCH_ROWS _BATCH_BYTES
 maintain.copy.backup _CHUNK:64
 maintain.copy.plan _CHUNK:64
