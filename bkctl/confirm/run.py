@@ -198,9 +198,9 @@ class _Run:
         unproven = (asked - equal) | backlog
         if not (self._suspects and self._is_fault()):  # The examination compares all pieces.
             self._compare_unproven(rewritten, unanswered, unproven, pieces)
-        # What an archive cannot compare is no backlog, unless a failure has made it necessary.
-        failed = backlog | (unanswered if self._totals_failure else NO_KEYS)
-        needed = {*self._readable(_having(unproven, all_pieces)), *_having(failed, all_pieces)}
+        # What an archive cannot compare is no backlog, because no later backup could remove it.
+        needed = set(self._readable(_having(unproven, all_pieces)))
+        dropped = set(_having(backlog, all_pieces)) - needed
         if not left_out and all(map(sums.has_verdict, needed)):
             sums.reason = sums.failure = ""
         due, turns = self._compare_share(pieces)
@@ -210,21 +210,22 @@ class _Run:
         if request.base is not None:
             result = replace(result, changes_share=self._changes_share(asked, equal))
         left = {each for each in needed if not sums.has_verdict(each)}
-        missed = sum(e.weight for e in {*due, *left, *left_out} if not sums.has_verdict(e))
+        wanted = {*due, *left, *left_out, *dropped}
+        missed = sum(each.weight for each in wanted if not sums.has_verdict(each))
         failure = sums.failure if missed else ""
         if unanswered - self._with_confirmed(equal):
             failure = self._totals_failure or failure
         if failure and (unlisted := asked & cluster.unlisted(asked.span)):
             self._tell_of_unlisted(unlisted - self._with_confirmed(equal))
         if left:
-            failure = failure or sums.reason or (_ARCHIVED if request.is_archive else _DIFFERS)
+            failure = failure or sums.reason or _DIFFERS
         share = self._confirmed_share()
         unsampled = sums.reason if request.is_archive and not share else sample.failure
         return replace(
             result,
             share=share,
             not_compared=math.ceil(1e4 * missed / self._weight) / 1e4,
-            reason=failure or (sums.reason if missed else ""),
+            reason=failure or (_ARCHIVED if dropped else sums.reason if missed else ""),
             sampled_pairs=sample.pairs,
             sample_failure=unsampled or failure,
             has_backlog=bool(left),

@@ -130,6 +130,16 @@ def test_an_archive_s_unreadable_pieces_are_no_backlog(world):
     assert (found.has_backlog, found.sample_failure) == (False, "")
 
 
+def test_an_archive_warns_of_a_failed_night_only_once(world):
+    world.changed, world.is_cancelled = {1}, True
+    assert world.back_up(is_archive=True).has_backlog
+    world.is_cancelled = False
+    found = world.back_up(is_archive=True)
+    assert set(world.asked) == set(range(600)) - {1}
+    assert (found.has_backlog, found.sample_failure) == (False, "")
+    assert (found.not_compared > 0, "archive" in found.reason) == (True, True)
+
+
 @pytest.mark.parametrize("is_over", [True, False])
 def test_the_checksums_continue_after_an_outage_but_end_if_it_stays(world, monkeypatch, is_over):
     def wait(tikv):
@@ -148,6 +158,15 @@ def test_a_signal_leaves_the_rest_as_a_backlog(world):
     world.on_checksum = lambda _: setattr(world, "is_cancelled", len(world.asked) > 10)
     found = world.back_up()
     assert (len(in_backlog(found)), "interrupted" in found.sample_failure) == (90, True)
+
+
+@pytest.mark.parametrize("answers", [2, 20])
+def test_a_signal_does_not_hide_a_difference(world, answers):
+    world.rewritten = set(range(100))
+    world.missing = {(n, 7) for n in world.rewritten}
+    world.on_checksum = lambda _: setattr(world, "is_cancelled", len(world.asked) >= answers)
+    found = world.back_up()
+    assert (bool(found.difference), found.doubts_bases, found.repaired) == (True, True, 0)
 
 
 @pytest.mark.parametrize("size", [4, 4000])
