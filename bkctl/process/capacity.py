@@ -10,7 +10,8 @@ from pathlib import Path
 _OWN_GROUPS, _GROUPS = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
 _MEMORY_INFO = Path("/proc/meminfo")
 _MOST_BACKUP_THREADS = 8
-# A worker usually takes under half of this. The rest stays with TiKV and its page cache.
+# A worker usually takes under half of this, and up to 64 MiB more for the chain's downloads. The
+# rest stays with TiKV and its page cache.
 _MEMORY_PER_WORKER = 1 << 30
 
 
@@ -55,7 +56,7 @@ def default_workers(core_count: int, free_bytes: int, stores: int = 1) -> int:
 
     They are as many as br has threads, if the memory allows it.
     """
-    fitting = -(-free_bytes // _MEMORY_PER_WORKER) // stores
+    fitting = round(free_bytes / _MEMORY_PER_WORKER) // stores
     return max(1, min(backup_threads(core_count / stores), fitting))
 
 

@@ -7,7 +7,7 @@ from bkctl.remote.topology.protocol import Greeting
 
 
 def jobs_on(cores=16, load=2.0, free_gib=30, stores=1, **cluster):
-    host = Greeting(cores, load, free_gib << 30, 0, (), "")
+    host = Greeting(cores, load, int(free_gib * 2**30), 0, (), "")
     return RemoteCluster(None, None, **cluster).jobs_on(host, stores)
 
 
@@ -21,6 +21,8 @@ def jobs_on(cores=16, load=2.0, free_gib=30, stores=1, **cluster):
         ({"stores": 2}, 4),
         ({"cores": 64, "stores": 2}, 8),
         ({"free_gib": 3}, 3),
+        ({"free_gib": 1.9}, 2),
+        ({"free_gib": 1.1}, 1),
         ({"free_gib": 0}, 1),
         ({"cores": 64, "stores": 2, "free_gib": 6}, 3),
         ({"load": 10.0}, 6),
