@@ -189,8 +189,7 @@ class TopologyExecutor(DaskExecutor):
         if message not in self._lost_host_messages:
             self._lost_host_messages.add(message)
             self._warn(
-                f"{message}; its remaining ranges are read from new store snapshots. Check the "
-                "host before the next run"
+                f"{message}; other processes take over its work. Check the host before the next run"
             )
         return message
 
