@@ -399,6 +399,7 @@ class JobRun:
             self._emit(RangesEnded(ends, self._ranges.newest_ts))
 
     def _go_on(self, size: int) -> None:
+        heartbeat.beat()
         if self._cancelled():
             raise CancelledError(0)
 
