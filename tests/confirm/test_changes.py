@@ -226,6 +226,7 @@ def test_the_user_sees_the_share_and_tikv_gets_no_keys_between_the_tables(shop, 
     shown = beside("status", "--storage", shop.repository).stdout
     assert "100% of the newest backup's changes" in shown
     assert requests
+    assert all(each.sub_ranges for each in requests)
     ranges = [keys for each in requests for keys in each.sub_ranges]
     assert not any(each.start_key < key < each.end_key for each in ranges for key in BOUNDS)
 

@@ -22,10 +22,11 @@ pytestmark = pytest.mark.thorough
 
 AS_IF_LARGE = "from bkctl.confirm import sample\nrun._LEAST_BYTES, sample.PLACES = 1, 4"
 IMPATIENT = """
-from bkctl.clients.pd import PdClient
-PdClient.__init__ = lambda *given, usual=PdClient.__init__, **own: (
-    usual(*given, **own | {"seconds": 2})
-)
+from bkctl.process.deadline import Deadline, RetryCause
+def wait(self, cause, *rest, usual=Deadline.wait):
+    self.extend(-10 * (cause is RetryCause.MOVED))
+    usual(self, cause, *rest)
+Deadline.wait = wait
 """
 LATER = "import time\ntime.time = lambda now=time.time: now() + 60"
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
