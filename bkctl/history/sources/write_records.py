@@ -108,7 +108,8 @@ def _selected(writes: Iterable[Batch], start_ts: int, end_ts: int) -> Iterator[B
         is_older = read.commit_ts <= np.uint64(start_ts)
         is_selected = ~is_older & (read.commit_ts <= np.uint64(end_ts))
         rows = np.flatnonzero(is_selected & (values.lengths > 0))
-        is_selected[rows[values.data.take(values.starts[rows]) == ROLLBACK]] = False
+        is_rollback = values.data.take(values.starts[rows]) == ROLLBACK
+        is_selected[rows[is_rollback]] = False
         # Number 0 is the last key of the previous batch.
         key_numbers = np.cumsum(read.is_new)
         is_changed = np.zeros(int(key_numbers[-1]) + 1, np.bool_)

@@ -75,7 +75,8 @@ def _part_prefixes(keys: ByteStrings) -> U8:
     is_index = is_table & (rows[:, 12] == _I) & (rows[:, _SECOND_MARKER] == _FULL)
     is_index &= keys.lengths[long] >= _INDEX_LENGTH
     at = np.flatnonzero(is_index)
-    is_index[at] = keys.data[keys.starts[long[at]] + _THIRD_MARKER] >= _INDEX_REST
+    markers = keys.starts[long[at]] + _THIRD_MARKER
+    is_index[at] = keys.data[markers] >= _INDEX_REST
     heads[long[is_record], :_RECORD_HEAD] = rows[is_record, :_RECORD_HEAD]
     heads[long[is_index]] = rows[is_index]
     return heads

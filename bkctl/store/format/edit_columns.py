@@ -170,7 +170,8 @@ class _EditFields:
             if (has_min_log := tags == FILE_MIN_LOG).any():
                 chosen = open_[has_min_log]
                 pos[chosen] = self._min_log(edits[chosen], after[has_min_log])
-            open_ = open_[~is_last & (pos[open_] <= self._chunk.ends[edits[open_]])]
+            is_inside = pos[open_] <= self._chunk.ends[edits[open_]]
+            open_ = open_[~is_last & is_inside]
         # The entry starts with its tag, which has one byte.
         self.added.add(edits, numbers, start - 1, pos, np.where(first == last, last, -1))
         return pos

@@ -366,7 +366,10 @@ def _insert_sorted(many: Columns, few: Columns) -> Columns | None:
     keys.common = put(many.keys.common, at)
     new = np.concatenate((places[places > 0], places[places < total - 1] + 1))
     common = first_differences(rows.take(new, axis=0), rows.take(new - 1, axis=0))
-    keys.common[new] = np.minimum(common, np.minimum(keys.lengths[new], keys.lengths[new - 1]))
+    lengths, previous_lengths = keys.lengths[new], keys.lengths[new - 1]
+    shorter = np.minimum(lengths, previous_lengths)
+    shared = np.minimum(common, shorter)
+    keys.common[new] = shared
     data, starts = shared_buffer([many.values, few.values])
     values = ByteStrings(data, put(*starts), put(many.values.lengths, few.values.lengths))
     values.blocks = _blocks_among([many, few], [others, places])

@@ -124,7 +124,8 @@ class RowIds:
 def without_checksums(rows: ByteStrings) -> ByteStrings:
     """Remove TiDB's optional checksums from rows; raise CorruptionError for a truncated row."""
     places = np.flatnonzero(_is_format_2(rows) & (rows.lengths > 1))
-    places = places[rows.data[rows.starts[places] + 1] & _CHECKSUM != 0]
+    flags = rows.data[rows.starts[places] + 1]
+    places = places[flags & _CHECKSUM != 0]
     if not len(places):
         return rows
     some = rows.take(places)

@@ -217,10 +217,13 @@ class _Tree:
 
     def _check_scalars(self, owners: I64, is_untyped: bool) -> None:
         own = self._of_kind(LITERAL)
-        self.is_odd[owners[own[self._data[self._at[own]] >= len(_LITERALS)]]] = True
+        literals = self._data[self._at[own]]
+        unknown = own[literals >= len(_LITERALS)]
+        self.is_odd[owners[unknown]] = True
         own = self._of_kind(REAL)
         is_finite = np.isfinite(self._numbers(self._at[own], "<i8").view(np.float64))
-        self.is_odd[owners[own[~is_finite]]] = True
+        infinite = own[~is_finite]
+        self.is_odd[owners[infinite]] = True
         if is_untyped:
             self.is_odd[owners[(self._kinds > TEXT) | (self._kinds == UINT)]] = True
 

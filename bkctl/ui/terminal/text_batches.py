@@ -79,7 +79,8 @@ def starting_with(strings: ByteStrings, prefix: bytes) -> Mask:
     """Return which strings start with `prefix`."""
     rows = np.flatnonzero(strings.lengths >= len(prefix))
     for place, byte in enumerate(prefix):
-        rows = rows[strings.data[strings.starts[rows] + place] == byte]
+        at_place = strings.data[strings.starts[rows] + place]
+        rows = rows[at_place == byte]
     found = np.zeros(len(strings), np.bool_)
     found[rows] = True
     return found

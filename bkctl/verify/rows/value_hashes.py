@@ -109,7 +109,9 @@ def trailing_spaces(values: ByteStrings) -> I64:
     """Return the number of spaces at the end of each string."""
     lengths, rows = values.lengths.copy(), np.flatnonzero(values.lengths)
     while len(rows):
-        rows = rows[values.data[values.starts[rows] + lengths[rows] - 1] == _SPACE]
+        lasts = values.starts[rows] + lengths[rows] - 1
+        is_space = values.data[lasts] == _SPACE
+        rows = rows[is_space]
         lengths[rows] -= 1
         rows = rows[lengths[rows] > 0]
     spaces: I64 = values.lengths - lengths
