@@ -24,7 +24,8 @@ from tests.support.source.replicated_stores import END_TS, KEYS, make_stores
 from tests.support.ssh_hosts import USER, SshHosts
 
 GREET = """case $1 in --version) echo bkctl {version}; exit;; esac
-echo; echo 'bkctl-worker: {{"cores":1,"port":1,"missing_modules":[{missing}],"python":"python"}}'
+echo; printf 'bkctl-worker: {{"cores":1,"load":0,"free_memory":1073741824,"port":1,'
+echo '"missing_modules":[{missing}],"python":"python"}}'
 exec cat >/dev/null
 """
 UNPACK = """into=$BKCTL_UNPACK_DIR/{}-{}
