@@ -7,13 +7,13 @@ from contextlib import closing
 import pytest
 
 from bkctl.clients.kv.reading import pages_at, pairs_of
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.release import Release, oldest_release
 from bkctl.clients.tikv import StoreClient
 from bkctl.store.datadir.store_ident import API_V2
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, run_bkctl
-from tests.support.transactions import commit_changes
 
 pytestmark = pytest.mark.cluster
 
@@ -45,7 +45,7 @@ def test_tenants_keep_their_data(release, tmp_path):
             assert "already exists" in create(source, "shop")  # This uses up ID 2.
             assert create(source, "billing") == 3
             for pair in (SHOP, BILLING):
-                commit_changes(StoreClient(pd, API_V2), [pair])
+                Transaction(StoreClient(pd, API_V2), pd.tso(), [pair], 1).run()
         report = bkctl("backup", *source.db_options, "--pd", source.pd, *storage)
     recorded = {each["id"]: each["name"] for each in report["keyspaces"]}
     assert recorded == {0: "DEFAULT", 1: "shop", 3: "billing"}

@@ -17,7 +17,6 @@ from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
 from tests.integration.tools import exported_rows, run_bkctl
-from tests.support.transactions import commit_changes
 
 pytestmark = pytest.mark.cluster
 
@@ -161,7 +160,7 @@ def test_the_backup_that_stops_nothing_omits_only_the_locked_keys(release, tmp_p
             cluster.remove_scheduler(name)
         with PdClient(cluster.pd) as pd:
             client, keys = StoreClient(pd), [bytes([each]) for each in b"abcdu"]
-            commit_changes(client, [(each, b"v") for each in keys])
+            Transaction(client, pd.tso(), [(each, b"v") for each in keys], len(keys)).run()
             split_regions(client, keys)
             region = client.region_of(b"u")
         ids = {cluster.store_id(each): each for each in cluster.store_names}

@@ -23,7 +23,7 @@ from bkctl.codec.proto.kvrpcpb_pb2 import KeyError as Refusal
 from bkctl.codec.proto.kvrpcpb_pb2 import Op
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import ClusterError
-from bkctl.process import progress
+from bkctl.process import interrupts, progress
 from bkctl.process.deadline import RetryCause
 from bkctl.user_data import private_key
 
@@ -45,8 +45,8 @@ _ROLLED_BACK = f"the transaction took too long, and another client rolled it bac
 class Transaction:
     """A TiKV transaction that writes a set of keys atomically with two-phase commit.
 
-    The changes must be non-empty, in key order, and based on the data as of `start_ts`. Call
-    `prewrite` and `commit` within `kept_alive`, and `roll_back` after any error.
+    The changes must be non-empty, in key order, and based on the data as of `start_ts`. `run`
+    takes all steps of the protocol.
     """
 
     def __init__(
@@ -59,6 +59,22 @@ class Transaction:
         self._chunks = list(_chunks(changes))
         self._prewritten: list[Sequence[Change]] = []
         self._initial_age_ms, self._started_at = 0, 0.0
+
+    def run(self, check: Callable[[int], object] = lambda commit_ts: None) -> int:
+        """Prewrite and commit the transaction, and return the commit timestamp.
+
+        `check` is called with that timestamp, and may raise to prevent the commit. Any error causes
+        a rollback. Signals can interrupt only the prewrite.
+        """
+        try:
+            with self.kept_alive():
+                self.prewrite()
+                with interrupts.deferred():
+                    return self.commit(check)
+        except BaseException:
+            with interrupts.deferred():
+                self.roll_back()
+            raise
 
     @contextlib.contextmanager
     def kept_alive(self) -> Iterator[None]:

@@ -23,7 +23,6 @@ from tests.integration.cluster import Cluster, Settings
 from tests.integration.programs import Release
 from tests.integration.record.files import flush, pack, write_json
 from tests.integration.tools import br
-from tests.support.transactions import commit_changes
 
 LOCKED = b"zz/lock/"
 _TABLES, _LAST_TABLE = (100, 101, 102), 1000
@@ -83,7 +82,7 @@ class Workload:
         """Commit keys one by one, and note each acknowledgement."""
         for row in range(count):
             key, value = row_key(_LAST_TABLE, row), _value(self._rng)
-            commit_ts = commit_changes(self.client, [(key, value)])
+            commit_ts = Transaction(self.client, self.pd.tso(), [(key, value)], 1).run()
             self._acked.append(f"{key.hex()} {value.hex()} {commit_ts}\n")
         self._back_up("acked", 0, self.pd.tso(), row_key(_LAST_TABLE, 0)[:8], b"u")
 

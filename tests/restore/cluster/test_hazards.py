@@ -6,6 +6,7 @@ from bkctl.clients.ingest.importing import Importer
 from bkctl.clients.ingest.splitting import split_and_scatter
 from bkctl.clients.kv.locks import LockResolver
 from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient, StoreInfo
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.release import BACKUP_PANIC
@@ -21,7 +22,6 @@ from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.read_back import backup_of
 from tests.support.fake_cluster.records import encode_key
-from tests.support.transactions import commit_changes
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
@@ -116,7 +116,7 @@ def test_an_api_v2_cluster_is_in_use_only_if_it_has_data(tmp_path, other):
         if other.startswith(b"r"):
             write_raw(stores, "", [RawChange(other, b"1")])
         elif other:
-            commit_changes(stores, [(other, b"1")])
+            Transaction(stores, pd.tso(), [(other, b"1")], 1).run()
         assert _has_data(stores, Layout(2, False, "write"), ALL_KEYS) == bool(other)
 
 

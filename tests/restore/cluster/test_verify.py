@@ -10,6 +10,7 @@ import pytest
 
 from bkctl.clients.checksum import Checksums
 from bkctl.clients.kv.raw_writes import RawChange, write_raw
+from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
@@ -25,7 +26,6 @@ from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
-from tests.support.transactions import commit_changes
 from tests.tidb.stores import START_TS
 
 pytestmark = pytest.mark.usefixtures("at_once")
@@ -225,7 +225,7 @@ def test_delete_records_that_would_hide_api_v2_keys_are_refused(tmp_path):
         kind = "--api-version", "v2", "--no-raw"
         assert bkctl("backup", *source, *kind, "--storage", tmp_path / "repo").code == 0
         with PdClient(cluster.pd_address) as pd:
-            commit_changes(StoreClient(pd, API_V2), [(key, None)])
+            Transaction(StoreClient(pd, API_V2), pd.tso(), [(key, None)], 1).run()
         done = restore(Archive(tmp_path / "repo", ({}, {})), cluster, tmp_path)
     assert (done.code, "deleted key" in done.stderr) == (2, True)
 
@@ -240,7 +240,7 @@ def test_newer_delete_records_that_hide_api_v2_keys_fail_the_restore(tmp_path, d
     with Cluster(tmp_path / "new", stores=1, api_version=API_V2) as new:
         with PdClient(new.pd_address) as pd:
             for value in b"newer", None:
-                commit_changes(StoreClient(pd, API_V2), [(deleted, value)])
+                Transaction(StoreClient(pd, API_V2), pd.tso(), [(deleted, value)], 1).run()
         done = restore(Archive(tmp_path / "repo", ({}, {})), new, tmp_path)
         if code:
             again = restore(Archive(tmp_path / "repo", ({}, {})), new, tmp_path, "--resume")
