@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from bkctl.errors import UsageError
 from bkctl.tidb.accounts.from_rows import accounts_in
 from bkctl.tidb.accounts.model import Account, AccountName, Grant, Login
 from bkctl.tidb.accounts.patterns import AccountPatterns
@@ -41,6 +42,18 @@ def test_patterns(pattern, taken, others):
     assert list(filter(AccountPatterns.parse([pattern]).takes, names)) == names[:1]
     assert AccountPatterns.parse([str(names[0])]).names(names[0])
     assert not AccountPatterns.parse(["*", f"!{pattern}"]).takes(names[0])
+
+
+def test_an_exclusion_with_sqls_wildcard_is_refused():
+    def users(exclusion, *known):
+        accounts = {(name := AccountName(each, "%")): Account(name) for each in known}
+        found = select_accounts(accounts, (), AccountPatterns.parse(["*", exclusion]))
+        return [each.name.user for each in found.accounts]
+
+    with pytest.raises(UsageError, match="excludes no account"):
+        users("!adm%", "admin", "app")
+    assert users("!adm*", "admin", "app") == users("!adm%", "app") == ["app"]
+    assert users("!adm%", "adm%", "admin") == users("!gone@%", "admin") == ["admin"]
 
 
 def test_names_and_hashes_stay_text():

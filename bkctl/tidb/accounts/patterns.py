@@ -68,6 +68,19 @@ class AccountPatterns(Struct, frozen=True):
         known = list(names)
         return [each.text for each in self.rules if each.takes and not any(map(each.fits, known))]
 
+    def check_exclusions(self, names: Iterable[AccountName]) -> None:
+        """Raise UsageError for an exclusion that only fails because % in a user is no wildcard."""
+        known = list(names)
+        for rule in (e for e in self.rules if not e.takes and "%" in e.user.pattern):
+            meant = _parse(rule.text.replace("%", "*"))
+            if not any(map(rule.fits, known)) and any(
+                meant.fits(each) and self.takes(each) for each in known
+            ):
+                raise UsageError(
+                    f"--accounts {private(rule.text)} excludes no account, because the wildcards "
+                    f"are * and ?; write {private(meant.text)}, or remove it"
+                )
+
 
 def pattern_of(name: AccountName) -> str:
     """Return a pattern that selects exactly one account."""

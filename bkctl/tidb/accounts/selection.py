@@ -34,6 +34,7 @@ def select_accounts(
     accounts: Accounts, groups: Iterable[ResourceGroup], patterns: AccountPatterns
 ) -> Selection:
     """Select accounts, and lock those with doubtful protection. Raise an error without any."""
+    patterns.check_exclusions(accounts)
     names = with_roles(filter(patterns.takes, accounts), accounts)
     if not names:
         raise NoSuchAccountError(
