@@ -31,7 +31,7 @@ from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.overrule import OverruleLostKey
 from bkctl.commands.options.raw_kv import RawOfVersion
 from bkctl.commands.options.region_map import RegionMapFrom, StoreId
-from bkctl.commands.options.repository import Repository, WaitLock
+from bkctl.commands.options.repository import Repository, WaitOthers
 from bkctl.commands.options.store import (
     CompareReplicas,
     Dbs,
@@ -263,7 +263,7 @@ class BackupOptions(OptionGroup, frozen=True):
     rate_limit: RateLimit = None
     parts: Parts = Parts()
     executors: Executors = Executors()
-    wait_lock: WaitLock = None
+    wait_lock: WaitOthers = None
     encryption: Encryption = Encryption()
     overrule: OverruleLostKey = None
     hooks: Hooks = Hooks()

@@ -14,7 +14,7 @@ from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.hooks import Hooks
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.repository import Repository, WaitLock
+from bkctl.commands.options.repository import Repository, WaitOthers
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter, early_failure_report
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
@@ -62,7 +62,7 @@ def seal(
     name: Name,
     repository: Repository,
     allow_gaps: options.AllowGaps = False,
-    wait_lock: WaitLock = None,
+    wait_lock: WaitOthers = None,
     encryption: Encryption,
     hooks: Hooks,
     group_readable: GroupReadable = False,

@@ -86,7 +86,7 @@ def _parse_span(text: str) -> int:
         raise typer.BadParameter(str(e)) from None
 
 
-WaitLock = Annotated[
+WaitOthers = Annotated[
     int | None,
     option(
         "--wait-others",

@@ -11,7 +11,7 @@ from bkctl.commands.framework import declare as options
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.repository import OfStore, WaitLock
+from bkctl.commands.options.repository import OfStore, WaitOthers
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.findings import record_corrupt_files
@@ -79,7 +79,7 @@ def copy(
     names: Names = None,
     store_id: OfStore = None,
     dry_run: DryRun = False,
-    wait_lock: WaitLock = None,
+    wait_lock: WaitOthers = None,
     rate_limit: RateLimit = None,
     work_dir: options.WorkDir = None,
     group_readable: GroupReadable = False,

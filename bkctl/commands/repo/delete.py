@@ -10,7 +10,7 @@ import typer
 from bkctl.commands.framework.declare import option
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Repository, WaitLock
+from bkctl.commands.options.repository import Repository, WaitOthers
 from bkctl.commands.repo.removal_common import DryRun, remove
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ def delete(
     repository: Repository,
     with_dependents: WithDependents = False,
     dry_run: DryRun = False,
-    wait_lock: WaitLock = None,
+    wait_lock: WaitOthers = None,
     encryption: Encryption,
     output: Output,
 ) -> None:

@@ -15,7 +15,7 @@ from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.overrule import OverruleFindings
-from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.options.repository import Backups, WaitOthers
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
@@ -94,7 +94,7 @@ def merge(
     allow_gaps: options.AllowGaps = False,
     overrule: OverruleFindings = None,
     dry_run: options.DryRun = False,
-    wait_lock: WaitLock = None,
+    wait_lock: WaitOthers = None,
     files: SstFiles,
     hosts: TopologyOptions,
     jobs: options.Jobs = None,

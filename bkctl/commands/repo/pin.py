@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.options.repository import Backups, WaitOthers
 from bkctl.commands.repo.pin_tag_common import Names, mark
 
 HELP = """\
@@ -24,7 +24,7 @@ invalid option, nothing was changed; 6 another run holds the repository lock;
 """
 
 
-def pin(*, names: Names, backups: Backups, wait_lock: WaitLock = None, output: Output) -> None:
+def pin(*, names: Names, backups: Backups, wait_lock: WaitOthers = None, output: Output) -> None:
     """Run `bkctl pin`: protect the named backups from `bkctl prune` and `bkctl delete`."""
     mark(
         backups,

@@ -12,7 +12,7 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption
 from bkctl.commands.options.output import Output
 from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.options.repository import Backups, WaitOthers
 from bkctl.commands.parsing.sizes_durations import duration, naming_option
 from bkctl.commands.repo.removal_common import DryRun, remove
 from bkctl.errors import UsageError
@@ -170,7 +170,7 @@ def prune(
     leftovers_after: LeftoversAfter = "7d",
     assume_dropped: AssumeDropped = False,
     dry_run: DryRun = False,
-    wait_lock: WaitLock = None,
+    wait_lock: WaitOthers = None,
     group_readable: GroupReadable = False,
     encryption: Encryption,
     output: Output,

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from bkctl.commands.framework.declare import option
 from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups, WaitLock
+from bkctl.commands.options.repository import Backups, WaitOthers
 from bkctl.commands.repo.pin_tag_common import Names, mark
 from bkctl.errors import UsageError
 
@@ -48,7 +48,7 @@ def tag(
     add: Add = None,
     remove: Remove = None,
     set_: Set = None,
-    wait_lock: WaitLock = None,
+    wait_lock: WaitOthers = None,
     output: Output,
 ) -> None:
     """Run `bkctl tag`: add, remove or replace the tags (user-defined labels) of
