@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: release-check upstream lock gcs-emulator azurite dist corpus sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture single-file single-file-lock proto clean
+.PHONY: release-check upstream lock gcs-emulator azurite dist corpus sql-replay sql-forms sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture single-file single-file-lock proto clean
 .DEFAULT_GOAL := check
 
 IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info[:2] not in [(3, 13), (3, 14)])' 2>/dev/null
@@ -105,6 +105,14 @@ corpus: $(STAMP)  ## export, load, undo and restore the tables of TiDB's own SQL
 	@test -n "$(TIDB)" || { echo "usage: make corpus TIDB=CHECKOUT" >&2; exit 2; }
 	rm -rf dist/corpus
 	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.corpus "$(TIDB)" dist/corpus $(CORPUS)
+
+# BKCTL_CLUSTER_BIN names a directory with tidb-server.
+sql-replay: $(STAMP)  ## run the listed example of each form of SQL statement on a real TiDB (a minute)
+	$(BIN)/python -m tests.sql_forms replay
+
+# TESTS has pytest's arguments; by default, all tests that need no cluster run.
+sql-forms: $(STAMP)  ## list the new forms of SQL statements in TESTS that a real TiDB accepts
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.sql_forms record $(TESTS)
 
 # TIDB, TIKV and KVPROTO are checkouts of the same release or branch. They are only read.
 upstream: $(STAMP)  ## list the fields, job types, folders and flags that bkctl does not know
