@@ -13,6 +13,7 @@ from tests.support.fake_cluster.cluster import Cluster
 from tests.support.oracles import ROOT
 from tests.support.real_stores import unpack
 from tests.support.source.running_stores import write_raft_logs
+from tests.support.tutorial import create_key, is_encrypted
 from tests.tidb.made import number, row_key, row_v2
 from tests.tidb.stores import opened
 
@@ -65,6 +66,7 @@ class Reader:
     def take_first_backups(self) -> str:
         """Follow the steps up to the verification, and return the trial's rows as CSV."""
         self.follow("Try it on one table")
+        create_key(self._root)
         assert "-full: published" in self.follow("Take the first backup")
         assert "0 keys differ from the store" in self.follow("Verify it")
         return "".join(each.read_text() for each in self._root.glob("trial-csv/shop.orders*.csv"))
@@ -73,6 +75,8 @@ class Reader:
         """Follow the remaining steps, and return the contents of the test cluster."""
         assert "-incr: published" in self.follow("Take an incremental backup")
         assert self.follow("Schedule it") == ""
+        backups = [each.parent for each in self._root.glob("srv/backups/*/backupmeta")]
+        assert {is_encrypted(each) for each in backups} == {True}
         with Cluster(self._root / "test", version="8.5.7") as target:
             self.follow("Restore it into a test cluster", target.pd_address)
             assert self.commands == len(_COMMAND.findall(_TEXT))
@@ -81,6 +85,7 @@ class Reader:
 
 @pytest.fixture(autouse=True)
 def _own_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / ".config"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("BKCTL_PRIORITY", "normal")
     monkeypatch.setenv("BKCTL_JOBS", "1")

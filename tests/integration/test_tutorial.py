@@ -12,6 +12,7 @@ from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
 from tests.integration.tools import assert_exports, br, log_checkpoint, rows_in
 from tests.support.integration.control_machine import ControlMachine
+from tests.support.tutorial import create_key, is_encrypted
 
 pytestmark = pytest.mark.cluster
 
@@ -36,12 +37,14 @@ def test_the_trial(user):
 
 
 def test_the_backups_and_the_restore(user, release, tmp_path):
+    create_key(user.home)
     assert "-full: published" in user.follow("Take the first backup")
     assert "0 keys differ from the store" in user.follow("Verify it")
     user.change_rows()
     assert "-incr: published" in user.follow("Take an incremental backup")
     user.change_rows()
     assert user.follow("Schedule it") == ""
+    assert {is_encrypted(each.parent) for each in user.repository.glob("*/backupmeta")} == {True}
     truth = user.truth_of(user.repository)
     with Cluster(tmp_path, release, Settings()) as target:
         target.start(tidb=False)
@@ -70,7 +73,8 @@ def test_a_point_after_the_oldest_backup_outlives_the_truncation(user, release, 
     status = user.run(f"bkctl status --storage {storage} --log {log}").stdout
     user.run(re.search("br log truncate .*", status)[0], answer="y\n")
     assert int((log / "v1_stream_trancate_safepoint.txt").read_text()) == first.ts
-    assert_exports(first, "--storage", storage, "--log", log, "--at", first.ts + 1)
+    key = "--config", user.home / "bkctl.toml"
+    assert_exports(first, *key, "--storage", storage, "--log", log, "--at", first.ts + 1)
     with Cluster(tmp_path, release, Settings()) as target:
         target.start(tidb=False)
         command = user.advice("restore point -s x", TIME=later.ts, **{"HOST:2379": target.pd})

@@ -18,6 +18,7 @@ from tests.support.console import bkctl, process
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.source.running_stores import write_raft_logs
 from tests.support.ssh_hosts import SshHosts
+from tests.support.tutorial import create_key, is_encrypted
 
 pytestmark = pytest.mark.thorough
 
@@ -44,12 +45,16 @@ def test_the_tutorials_lines_with_a_directory_that_no_host_mounts(quiet, tmp_pat
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("BKCTL_SSH_ACCEPT_NEW", "true")
     monkeypatch.delenv("TIUP_HOME", raising=False)
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
     with SshHosts(tmp_path / "home") as hosts:
         hosts.pd_ports = [int(quiet.pd_address.rpartition(":")[2])]
         hosts.add([quiet.store_path(1)])
         hosts.hide(tmp_path / "srv")
+        create_key(tmp_path / "home")
         for _, words in cron_lines(str(tmp_path / "srv/backups")):
             assert_silent(*words)
+    (meta,) = tmp_path.glob("srv/backups/*/backupmeta")
+    assert is_encrypted(meta.parent)
 
 
 def test_a_quiet_cluster_is_confirmed_as_of_five_minutes_ago(quiet, tmp_path):

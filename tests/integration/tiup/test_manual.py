@@ -16,6 +16,7 @@ from tests.integration.sql import assert_same_rows
 from tests.integration.tiup.lab import Deployment, Lab
 from tests.integration.tools import rows_in
 from tests.support.oracles import ROOT
+from tests.support.tutorial import KEY_SCRIPT
 
 pytestmark = pytest.mark.cluster
 
@@ -69,10 +70,12 @@ def test_the_tutorial(lab, prod):
     truth = change_rows(prod)
     follow(lab, "Try it on one table")
     assert rows_in(lab.home / "trial-csv") == {"orders": truth.tables["orders"].rows}
+    lab.run(KEY_SCRIPT)
     assert "-full: published" in follow(lab, "Take the first backup")
     assert "0 keys differ from the store" in follow(lab, "Verify it")
     change_rows(prod)
-    assert "-incr: published" in follow(lab, "Take an incremental backup")
+    assert "-incr: published" in (listed := follow(lab, "Take an incremental backup"))
+    assert "needs the key with the fingerprint" in listed
     truth = change_rows(prod)
     ((path, *jobs),) = blocks("docs/tutorial.md", "Schedule it", "text")
     for job in jobs:
