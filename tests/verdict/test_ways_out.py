@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
 
 import pytest
 
 from bkctl.history.output import files
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.local import LocalStorage
+from tests.support.fake_cluster.cluster import Cluster
 from tests.verdict import faults
 from tests.verdict.scene import AFTER, READERS, TABLE, Scene
 
@@ -60,3 +62,15 @@ def test_a_configured_option_does_not_overwrite_live_rows_with_wrong_ones(scene)
     (config := scene.folder / "settings.toml").write_text("allow-gaps = true\n")
     scene.source += "--config", config
     assert READERS["restore --as-new"](scene)[0] == "2>8"
+
+
+def test_a_table_that_the_log_may_not_observe_is_overwritten_only_by_name(scene):
+    faults.log_of_unknown_scope(scene)
+    shutil.copytree(scene.store, scene.folder / "cluster" / "store-1")
+    with Cluster(scene.folder / "cluster", stores=1) as cluster:
+        live = cluster.contents()
+        words = "--pd", cluster.pd_address, "--as-new", "--allow-gaps"
+        scene.read("restore", *words)
+        assert cluster.contents() == live
+        assert scene.read("restore", *words, *TABLE)[0] == "8"
+        assert cluster.contents()[scene.key(1)] != live[scene.key(1)]

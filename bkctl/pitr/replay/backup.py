@@ -398,8 +398,8 @@ class _Replayer:
         base = self._base
         rebuilt = [gap for gap in gaps if self._is_rebuilt(gap)]
         gaps = [gap for gap in gaps if not self._is_rebuilt(gap)]
-        proven = (gap for gap in gaps if gap.kind is Kind.LOG_GAP)
-        omitted = _keys_of(gap for gap in proven if gap.index or self._request.omits_gaps)
+        incomplete_indexes = (gap for gap in gaps if gap.index and gap.kind is Kind.LOG_GAP)
+        omitted = _keys_of(gaps if self._request.omits_gaps else incomplete_indexes)
         # The base backup lacks these tables, so they have only the log's rows.
         baseless = (_keys_of(gaps) & LOGGED_KEYS) - self._in_base - self._new
         if self._verdict.use is Use.OVERWRITE:  # That would delete all of their older live rows.
