@@ -8,6 +8,7 @@ from functools import partial
 from bkctl.errors import CorruptionError, KeyIsLockedError, SourceError
 from bkctl.history.model import HasSnapshots, History
 from bkctl.history.schemas import PhysicalTable
+from bkctl.storage.base import DeniedError, UnreadableFileError
 from bkctl.tidb.values.import_jobs import ONLY_JOB_TABLE, find_job_table, read_loaders
 from bkctl.tidb.values.supported_features import UnsupportedTableError
 from bkctl.verdict.kinds import Kind
@@ -24,7 +25,14 @@ def note_imports(history: History, tables: Iterable[PhysicalTable]) -> list[Noti
             read_loaders(job_table, partial(history.pairs_at, ts))
             for ts in (history.start_ts, history.end_ts)
         )
-    except (CorruptionError, KeyIsLockedError, SourceError, UnsupportedTableError):
+    except (
+        CorruptionError,
+        DeniedError,
+        KeyIsLockedError,
+        SourceError,
+        UnreadableFileError,
+        UnsupportedTableError,
+    ):
         return [Notice(Kind.UNKNOWN_IMPORTS)]
     for table in tables:
         table.import_at_start = at_start.get(table.definitions[0].info.id, "")

@@ -6,6 +6,8 @@ import shutil
 
 import pytest
 
+from bkctl.storage.base import DeniedError, UnreadableFileError
+from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.values import import_jobs
 from tests.support.console import bkctl
@@ -96,6 +98,23 @@ def test_corrupt_jobs_withhold_no_table(scene):
     [file] = (e for e in files_of(scene.repo, "full") if e.start_key <= job < (e.end_key or b"u"))
     (folder / file.name).write_bytes(bytes(file.size))
     done = export(scene, *OTHER)
+    assert (done.code, UNKNOWN in done.stderr) == (0, True), done.stderr
+
+
+@pytest.mark.parametrize("error", [DeniedError, UnreadableFileError])
+def test_unreadable_jobs_withhold_no_changes(scene, monkeypatch, error):
+    scene.backups()
+    job, real = row_key(scene.job_table["id"], number(1)), LocalStorage.open
+    [file] = (e for e in files_of(scene.repo, "full") if e.start_key <= job < (e.end_key or b"u"))
+
+    def failing(self, name, *more, **options):
+        if name.endswith(file.name):
+            raise error(f"cannot read {name}")
+        return real(self, name, *more, **options)
+
+    monkeypatch.setattr(LocalStorage, "open", failing)
+    times = "--start-ts", scene.before, "--end-ts", scene.after
+    done = bkctl("changes", *scene.source, *times, *OTHER)
     assert (done.code, UNKNOWN in done.stderr) == (0, True), done.stderr
 
 
