@@ -20,6 +20,8 @@ from tests.tidb.made import number, row_key
 
 pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("at_once")]
 
+NIGHTLY = "--incremental", "--warnings-only"
+
 
 @pytest.fixture(scope="module", params=RELEASES)
 def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
@@ -44,8 +46,8 @@ def test_a_chain_can_be_listed_shown_verified_and_read(stored: Stored) -> None:
     ]
     shown = bkctl("show", "latest", "--storage", chain)
     assert (shown.code, "first → second → third" in shown.stdout) == (0, True), shown.stdout
-    deep = bkctl("verify", "--all", "--level", "deep", "--storage", chain)
-    assert deep.code == 0, deep.stderr
+    deep = bkctl("verify", "--all", "--level", "deep", "--storage", chain, "--warnings-only")
+    assert (deep.code, deep.stderr) == (0, "")
     for end in ENDS[:3]:
         assert scanned(chain, end) == stored.pairs(end)
 
@@ -79,8 +81,8 @@ def test_a_chain_is_restored(stored: Stored, tmp_path: Path) -> None:
 
 
 def test_a_chain_can_be_extended_and_merged(stored: Stored, chain: Path) -> None:
-    done = stored.backup(chain, "last", "last", "--incremental", "--resolve-locks")
-    assert (done.code, done.document["base"]) == (0, "third"), done.stderr
+    done = stored.backup(chain, "last", "last", *NIGHTLY, "--resolve-locks")
+    assert (done.code, done.stderr, done.document["base"]) == (0, "", "third")
     assert done.document["ranges"]["done"] == done.document["ranges"]["total"]
     assert scanned(chain, "last") == stored.pairs("last")
     verified = bkctl("verify", "last", "--level", "deep", "--storage", chain)
@@ -104,14 +106,16 @@ def test_a_chain_is_copied_and_kept_by_prune(stored: Stored, tmp_path: Path) -> 
 
 def test_an_encrypted_chain_can_be_read_and_extended(stored: Stored, tmp_path: Path) -> None:
     chain = shutil.copytree(stored.folder / "encrypted", tmp_path / "chain")
-    assert bkctl("verify", "--all", "--level", "deep", "--storage", chain, *CIPHER).code == 0
+    verify = "verify", "--all", "--storage", chain, "--warnings-only"
+    deep = bkctl(*verify, "--level", "deep", *CIPHER)
+    assert (deep.code, deep.stderr) == (0, "")
     assert scanned(chain, "second", *CIPHER) == stored.pairs("second")
-    done = stored.backup(chain, "third", "third", "--incremental", *CIPHER)
-    assert (done.code, done.document["base"]) == (0, "second"), done.stderr
+    done = stored.backup(chain, "third", "third", *NIGHTLY, *CIPHER)
+    assert (done.code, done.stderr, done.document["base"]) == (0, "", "second")
     assert scanned(chain, "third", *CIPHER) == stored.pairs("third")
     for options in (("--level", "deep", *CIPHER), ()):
-        verified = bkctl("verify", "--all", "--storage", chain, *options)
-        assert verified.code == 0, verified.stdout + verified.stderr
+        verified = bkctl(*verify, *options)
+        assert (verified.code, verified.stderr) == (0, ""), verified.stdout
     assert scanned(chain, "latest", *CIPHER) == stored.pairs("third")
 
 
