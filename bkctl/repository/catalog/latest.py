@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.table_scope import describe_tables
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.summary import BackupFacts, BackupSummary
 from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:
@@ -41,7 +41,8 @@ def _data_key(backup: BackupSummary) -> tuple[object, ...]:
 def rescaled_series(backups: Iterable[BackupSummary]) -> set[tuple[object, ...]]:
     """Return the `series_key` of each job whose cluster has grown from one store, or shrunk to one.
 
-    A later backup then has the same data, and the two jobs were not taking turns.
+    A later backup then has the same data, and the two jobs were not taking turns. If one store has
+    replaced another, only TiKV's confirmation shows that the new one has the cluster's data.
     """
     by_series: dict[tuple[object, ...], list[BackupSummary]] = {}
     for each in sorted(backups, key=lambda each: each.as_of):
@@ -51,10 +52,14 @@ def rescaled_series(backups: Iterable[BackupSummary]) -> set[tuple[object, ...]]
         series_key(old[-1])
         for old, new in permutations(by_series.values(), 2)
         if _data_key(old[-1]) == _data_key(new[-1])
-        and None in (old[-1].facts.store_id, new[-1].facts.store_id)
-        and any(e.facts.reach > old[-1].facts.reach and not e.facts.is_lacking for e in new)
+        and any(_succeeds(each.facts, old[-1].facts) for each in new)
         and not any(old[-2:][0].as_of <= e.as_of <= old[-1].as_of for e in new)
     }
+
+
+def _succeeds(new: BackupFacts, old: BackupFacts) -> bool:
+    is_of_cluster = None in (old.store_id, new.store_id) or new.confirmed > 0
+    return is_of_cluster and new.reach > old.reach and not new.is_lacking
 
 
 def replaced_clusters(

@@ -188,6 +188,16 @@ def test_latest_is_ambiguous_with_backups_of_several_stores() -> None:
     assert names(repository.resolve("other")) == ["other"]
 
 
+def test_a_confirmed_backup_of_a_later_store_is_the_latest() -> None:
+    successor = backup("other", 0, 15, store_id=2, confirmed=1.0)
+    assert names(catalog(FULL, successor).resolve()) == ["other"]
+    lacking = backup("other", 0, 15, store_id=2, confirmed=1.0, through=0)
+    assert names(catalog(FULL, lacking).resolve()) == ["full"]
+    in_turns = ONE, backup("next", 15, 25, store_id=2, confirmed=1.0)
+    with pytest.raises(UsageError, match="several stores"):
+        catalog(FULL, successor, *in_turns).resolve()
+
+
 def test_a_store_id_selects_the_latest_backup_of_that_store() -> None:
     other, later = backup("other", 0, 15, store_id=2), backup("later", 0, 40, store_id=3)
     repository = catalog(FULL, ONE, other, later)
