@@ -10,6 +10,8 @@
 
 No error ends the backup. The keys that it affects are reported as not compared, and the result
 has a failure. So it has if the time limit leaves a backlog, but not if it ends the rotation.
+On a release without totals, every night starts elsewhere among the keys that have no new file, so
+those count as a rotation too.
 """
 
 from __future__ import annotations
@@ -140,7 +142,7 @@ class _Run:
         self._deadline = self._changes_deadline = time.monotonic() + limit
         self._cursor = b""
         self._lost_hold, self._weight, self._thread = "", 0, threading.get_ident()
-        self._totals_failure = ""
+        self._totals_failure, self._rotating = "", NO_KEYS
         self._step, self._shows_at = "comparing the backup with TiKV", 0.0
 
     @property
@@ -209,8 +211,9 @@ class _Run:
             result = self._examine(pieces, result, is_complete=not left_out)
         if request.base is not None:
             result = replace(result, changes_share=self._changes_share(asked, equal))
-        left = {each for each in needed if not sums.has_verdict(each)}
-        wanted = {*due, *left, *left_out, *dropped}
+        owed = needed.intersection(_having((unproven - self._rotating) | backlog, all_pieces))
+        left = {each for each in owed if not sums.has_verdict(each)}
+        wanted = {*due, *needed, *left_out, *dropped}
         missed = sum(each.weight for each in wanted if not sums.has_verdict(each))
         failure = sums.failure if missed else ""
         if unanswered - self._with_confirmed(equal):
@@ -250,6 +253,7 @@ class _Run:
         files = list(chain.new_files(continued)) if continued else []
         query = ChangeQuery(self._cluster, report.start_ts, totals, self._check)
         if query.refusal:
+            self._rotating = continued - KeySet.of(each.keys for each in files)
             return NO_KEYS, keys
         self._totals_failure = query.ask_rest(continued, files)
         equal, unequal = totals.compare(continued, files, self._count_changes)

@@ -70,6 +70,22 @@ def test_without_totals_the_changed_pieces_come_first(large):
     assert (found.changes_share, found.sample_failure, found.reason) == (1, "", "")
 
 
+def test_without_totals_only_uncompared_changes_are_a_backlog(monkeypatch):
+    monkeypatch.setattr("bkctl.confirm.sample.PLACES", 0)
+    huge = World(monkeypatch, 6)
+    huge.back_up(share=1)
+    huge.changed, seen = {7, 300}, set()
+    for _ in range(3):
+        found = huge.back_up()
+        assert (found.sample_failure, found.has_backlog) == ("", False)
+        assert ("time limit" in found.reason, found.not_compared > 0) == (True, True)
+        seen.update(huge.asked)
+    assert len(seen) > len(huge.asked)
+    huge.changed = set(range(300))
+    found = huge.back_up()
+    assert ("time limit" in found.sample_failure, found.has_backlog) == (True, True)
+
+
 def test_the_time_limit_does_not_hide_a_failure(large):
     large.back_up()
     large.changed = set(range(100))
