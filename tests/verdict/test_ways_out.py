@@ -74,3 +74,14 @@ def test_a_table_that_the_log_may_not_observe_is_overwritten_only_by_name(scene)
         assert cluster.contents() == live
         assert scene.read("restore", *words, *TABLE)[0] == "8"
         assert cluster.contents()[scene.key(1)] != live[scene.key(1)]
+
+
+def test_an_overwrite_needs_no_state_directory(scene, monkeypatch):
+    scene.back_up("full", scene.before)
+    (scene.folder / "file").touch()
+    monkeypatch.setenv("XDG_STATE_HOME", str(scene.folder / "file"))
+    shutil.copytree(scene.store, scene.folder / "cluster" / "store-1")
+    with Cluster(scene.folder / "cluster", stores=1) as cluster:
+        codes, done = scene.read("restore", "--pd", cluster.pd_address, "--as-new")
+    assert (codes, "warning" in done.stderr) == ("0", False), done.stderr
+    assert "ANALYZE TABLE" in done.stdout

@@ -65,7 +65,8 @@ def save_sql(parts: Sequence[LeftSql], run_id: str, *, as_json: bool = False) ->
     except OSError as e:
         # The message is one line, in which a comment would hide the rest.
         sql = " ".join(line for line in script_lines(parts) if not line.startswith("--"))
-        log.warning(
+        is_routine = all(each.phase is Phase.STATISTICS for each in parts)
+        (log.info if is_routine else log.warning)(
             "settings",
             f"cannot save the SQL that is left to you in {state_directory()}: {e.strerror}"
             + f". Review and run: {private(sql)}" * bool(sql),
