@@ -152,7 +152,7 @@ def test_a_failed_nightly_backup_is_logged_and_skips_pruning(
 
 def test_every_scheduled_command_prints_only_warnings() -> None:
     fleet = (each for each in (ROOT / "examples" / "fleet").iterdir() if each.stem != "rescue")
-    pages = (ROOT / name for name in ("README.md", "docs/tutorial.md", "docs/verify.md"))
+    pages = (ROOT / name for name in ("README.md", "docs/tutorial.md", "docs/point-in-time.md"))
     files = [SCRIPT, *fleet, *pages]
     pattern = r"^(?: +(?:bkctl|run) \w|\d+ \d+ \* .*bkctl | +command: \[bkctl,).*"
     for file in files:
