@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from bkctl.codec.cipher import random_cipher
 from bkctl.codec.memcomparable import encode
-from bkctl.export.formats.value_sums import needs_sums
 from bkctl.export.loading.load_files import load_files
 from bkctl.export.loading.load_script import ZoneSamples, describe_time_zone
 from bkctl.export.loading.schema_files import SchemaFiles
@@ -44,7 +43,6 @@ from bkctl.source.model.output import ScanOutput
 from bkctl.source.results import RunResult
 from bkctl.source.workers import Executor, LocalExecutor, Workers, run_range_job
 from bkctl.storage.base import map_concurrently
-from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.meta_reader import DatabaseInfo
 from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of
 from bkctl.tidb.values.decode_column import INTEGER_TYPES, MOMENTS
@@ -226,9 +224,6 @@ class _ExportRun:
         """
         wide = self._destination.wide()
         result, files = self._run_once(executor, wide, notify)
-        if not result.cancelled and (outdated := self._without_sums(files)):
-            self._destination.remove(outdated)
-            result, files = self._run_once(executor, wide, notify)
         while found := _too_narrow(result):
             tables = {each.model.id: each for each in self.tables.tables}
             for table_id, columns in found.items():
@@ -240,12 +235,6 @@ class _ExportRun:
             result, files = self._run_once(executor, wide, notify)
         executor.dismiss()
         return result, files
-
-    def _without_sums(self, files: Iterable[BackupFile]) -> list[str]:
-        """Return the files of a resumed export that an earlier release wrote without checksums."""
-        kind = self._request.files.file_format
-        stems = {e.stem for e in self.tables.tables if needs_sums(WriteRules(e.model), kind)}
-        return [e.name for e in files if e.cf in stems and e.total_kvs and not e.crc64xor]
 
     def _run_once(
         self, executor: Executor, wide: Wide, notify: Notify

@@ -158,8 +158,6 @@ def _is_file_valid(backup_dir: BackupDir, file: BackupFile) -> bool:
         with backup_dir.open_file(file.name) as reader:
             if reader.size != file.size:
                 return False
-            if not file.sha256:  # exports of earlier releases have no digests
-                return True
             digest = hashlib.sha256()
             reader.expect(0, reader.size)
             for offset in range(0, reader.size, _READ_CHUNK):

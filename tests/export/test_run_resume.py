@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import signal
 import time
@@ -93,6 +94,23 @@ def test_resume_refuses_changed_settings(
     outcome = export(begun, "--storage", chain, *SMALL, *other, "--resume", code=2)
     assert f"{told}. Use the original settings, or specify another directory" in outcome.stderr
     assert sorted(begun.rglob("*")) == before
+
+
+def test_an_export_of_another_release_is_started_again(
+    chain: Path, begun: Path, tmp_path: Path
+) -> None:
+    out = shutil.copytree(begun, tmp_path / "out")
+    claim = out / "backup.lock"
+    claim.write_text(json.dumps(json.loads(claim.read_text()) | {"bkctl": "0.23.0"}))
+    before = sorted(out.rglob("*"))
+    for options in (), ("--resume",), ("--resume", "--dry-run"):
+        said = export(out, "--storage", chain, *SMALL, *options, code=2).stderr
+        assert "unfinished export of bkctl 0.23.0" in said
+        assert "To start again, delete the directory" in said
+    assert sorted(out.rglob("*")) == before
+    shutil.rmtree(out)
+    export(out, "--storage", chain, *SMALL, "--resume")
+    assert (out / "metadata").exists()
 
 
 def test_resume_ignores_a_newer_backup(

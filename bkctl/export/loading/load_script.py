@@ -404,7 +404,7 @@ def _table_commands(
     lenient = f"SET {MODE_VARIABLE} = '{rules.lenient_mode}'; " * rules.needs_lenient_mode
     if files:
         yield from _zone_commands(request, table, rules, zones.get(table.stem))
-    if digests := [f"{file.sha256.hex()}:{file.name}" for file in files if file.sha256]:
+    if digests := [f"{file.sha256.hex()}:{file.name}" for file in files]:
         yield _command("check_files", *digests)
     yield _command("load", *arguments, lenient, *(file.name for file in files))
     if files and value_sums.needs_sums(rules, request.files.file_format):

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
+from bkctl import __version__
 from bkctl.errors import StorageError, UsageError
 from bkctl.export.model.file_names import METADATA
 from bkctl.regions.plan import BackupRange
@@ -100,7 +101,7 @@ class Destination:
         """Return True if the directory holds an unfinished export, and False if it is empty.
 
         Raise UsageError if it holds anything else. An unfinished export also raises UsageError
-        unless `resumes` is set.
+        unless `resumes` is set and this release began it.
         """
         present = {info.name.removeprefix(self._named("")) for info in self.backup_dir.list_files()}
         if METADATA in present:
@@ -114,6 +115,12 @@ class Destination:
             raise UsageError(
                 f"{self.where}: the directory is not empty ({private(min(present))}); specify a "
                 "new or empty directory with --to for the export"
+            )
+        if (release := parse_holder(self.backup_dir.read_claim() or b"").bkctl) != __version__:
+            raise UsageError(
+                f"{self.where}: the directory holds an unfinished export of bkctl "
+                f"{release or 'of another release'}, which {__version__} cannot resume. To start "
+                "again, delete the directory, or specify another one with --to"
             )
         if not resumes:
             raise UsageError(

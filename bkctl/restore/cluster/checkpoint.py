@@ -6,8 +6,6 @@ choice, by default in $XDG_STATE_HOME/bkctl (~/.local/state/bkctl). Finished wor
 ranges of numbers, so the checkpoint stays small, and has no keys or credentials. It is replaced
 atomically from time to time: what a crash loses is done again. Progress that can name tables of an
 encrypted backup is sealed with the backup's key.
-
-Up to bkctl 0.10, the file had the line `begun`, and then a line `NUMBER SHA-256` for each file.
 """
 
 from __future__ import annotations
@@ -44,7 +42,6 @@ if TYPE_CHECKING:
 
 _PREFIX = "restore-"
 _NAME = re.compile(rf"{_PREFIX}[0-9a-f]{{16}}")
-_OLD_START = b"begun\n"
 _MAX_BYTES = 1 << 30
 _MOST_LISTED = 5
 # The least time between two saves of the progress. Object stores limit the writes to one object.
@@ -252,12 +249,6 @@ class Checkpoint[State]:
 
 
 def _unpack(content: bytes) -> _CheckpointFile:
-    if content.startswith(_OLD_START):
-        files = Numbers()
-        # A crash may have truncated the last line.
-        for found in re.finditer(rb"(?m)^(\d+) [0-9a-f]*\n", content):
-            files.add(int(found[1]))
-        return _CheckpointFile(CheckpointSubject(0, ""), msgspec.Raw(msgspec.json.encode(files)))
     line, _, checksum = content.partition(b"\n")
     if checksum.strip() != hashlib.sha256(line).hexdigest().encode():
         raise ValueError("the checksum does not match")
@@ -316,7 +307,7 @@ def open_checkpoint[State](
         if not checkpoint.read(kind):
             problem = (
                 f"{storage.url}: cannot read the restore checkpoint {name}: it is corrupt, or from "
-                "a newer bkctl"
+                "another release of bkctl"
             )
             if resumes:
                 raise UsageError(f"{problem}. To start again, omit --resume")

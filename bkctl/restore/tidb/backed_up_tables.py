@@ -34,7 +34,7 @@ from bkctl.restore.tidb.omissions import (
     describe_users,
     read_settings,
 )
-from bkctl.restore.tidb.progress import Digest
+from bkctl.restore.tidb.progress import json_digest
 from bkctl.restore.tidb.saved_statistics import SavedStatistics
 from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
 from bkctl.sst.read.reader import SstReader
@@ -280,10 +280,10 @@ class BackedUpTables:
         ids = set(each.source_ids)
         return [e for e in parts if e.old.index_id not in skipped and e.old.table_id in ids]
 
-    def digests(self, digest_of: Digest) -> dict[TableName, str]:
+    def digests(self) -> dict[TableName, str]:
         """Return a digest for each table that changes with its definition or its files."""
         hashes = {
-            each.new_name: hashlib.sha256(digest_of((each.table, self.unreliable(each))).encode())
+            each.new_name: hashlib.sha256(json_digest((each.table, self.unreliable(each))).encode())
             for each in self._usable
         }
         for name, planned in self._files():

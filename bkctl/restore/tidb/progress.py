@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import IntEnum
 from functools import cache
 
@@ -34,8 +34,6 @@ from bkctl.verdict.notice import Message
 # The column flags that say whether a column is in a primary key, a unique index or another index.
 _INDEX_FLAGS = 2 | 4 | 8
 _NO_INDEX = 0
-
-Digest = Callable[[object], str]
 
 
 class Stage(IntEnum):
@@ -126,7 +124,7 @@ class Progress(Struct):
       keeps it.
     - `tables`: one entry for each chosen table, in their order.
     - `databases`: for each database that the restore creates, the position of one of its tables.
-    - `has_json_digests`: false if a release before 0.24.0 began the restore.
+    - `has_json_digests`: false if a release before 0.24.0 began the restore; it is not resumed.
     - `log_record`, `log_task`: its unfinished record in a log, and the `id` of that log's task.
     """
 
@@ -137,11 +135,6 @@ class Progress(Struct):
     has_json_digests: bool = False
     log_record: RecordId | None = None
     log_task: str = ""
-
-    @property
-    def digest(self) -> Digest:
-        """The function that computes the digests in `tables`."""
-        return json_digest if self.has_json_digests else _earlier_digest
 
 
 def json_digest(value: object) -> str:
@@ -165,12 +158,6 @@ def _as_json(value: object) -> object:
 _fields = cache(msgspec.structs.fields)
 
 
-def _earlier_digest(value: object) -> str:
-    """Return the digest that releases before 0.24.0 stored, to resume a restore that one began."""
-    text = ascii(msgspec.to_builtins(value, builtin_types=(bytes,)))
-    return _hash(text.replace(", 'changing_type': None", ""))
-
-
 def _hash(text: str) -> str:
     return hashlib.sha256(text.encode("ascii")).hexdigest()[:16]
 
@@ -188,7 +175,7 @@ def restore_digest(cluster_id: int, end_ts: int, tables: Iterable[ChosenTable]) 
     return _hash(f"({cluster_id}, {end_ts}, [{', '.join(map(entry, tables))}])")
 
 
-def definition_digest(table: Table, digest: Digest, changing_indexes: Collection[str] = ()) -> str:
+def definition_digest(table: Table, changing_indexes: Collection[str] = ()) -> str:
     """Return a digest of a table's IDs and schema, to detect changes by other clients.
 
     It ignores what the restore itself changes: the table's name, its ID counters, and the indexes
@@ -198,7 +185,7 @@ def definition_digest(table: Table, digest: Digest, changing_indexes: Collection
     def unindexed(column: Column) -> Column:
         return replace(column, type=replace(column.type, flags=column.type.flags & ~_INDEX_FLAGS))
 
-    return digest(
+    return json_digest(
         replace(
             table,
             name=Name(""),
@@ -218,13 +205,11 @@ class Slicing:
     The numbers follow the order of the keys in the backup.
     """
 
-    def __init__(
-        self, parts: Iterable[MovedPart], borders: Sequence[bytes], digest: Digest
-    ) -> None:
+    def __init__(self, parts: Iterable[MovedPart], borders: Sequence[bytes]) -> None:
         """Split `parts`, a table's rows and indexes to load, at the sorted keys `borders`."""
         self._parts = sorted(parts, key=lambda part: part.old.prefix)
         self._starts = [start for part in self._parts for start in slice_starts(part, borders)]
-        self.digest = digest(self._starts)
+        self.digest = json_digest(self._starts)
 
     def number(self, start: bytes) -> int:
         """Return the number of the table's key range that starts at the backup key `start`."""

@@ -29,7 +29,6 @@ from bkctl.restore.tidb.load import PartToLoad, TableLoader
 from bkctl.restore.tidb.log_copies import LogCopies
 from bkctl.restore.tidb.next_ids import find_low_counters
 from bkctl.restore.tidb.progress import (
-    Digest,
     Progress,
     Slicing,
     Stage,
@@ -72,12 +71,10 @@ def load_remaining(
 
     `borders` are the keys at which `loader` splits the tables into ranges.
     """
-    assert checkpoint.state is not None
-    digest = checkpoint.state.digest
     parts: list[PartToLoad] = []
     loading: dict[int, tuple[TableProgress, Slicing]] = {}
     for each in tables:
-        slicing = Slicing(each.parts, borders, digest)
+        slicing = Slicing(each.parts, borders)
         each.record.use_slicing(slicing.digest)
         loading[each.created.id] = each.record, slicing
         parts += (
@@ -104,7 +101,7 @@ def load_remaining(
         for each in tables:
             _plan_rebuild_of_wrong_indexes(each)
             changing = changing_indexes(each.chosen.table, each.record)
-            each.record.definition = definition_digest(each.created, digest, changing)
+            each.record.definition = definition_digest(each.created, changing)
             each.record.stage = Stage.LOADED
     checkpoint.flush()
 
@@ -167,18 +164,17 @@ class ResumeInspector:
         stores: StoreClient,
         sources: Mapping[TableName, str],
         slicing: Callable[[ChosenTable, Table], Slicing],
-        digest: Digest,
         *,
         resumes: bool,
     ) -> None:
         """Prepare to inspect the `tables` that an interrupted restore left in the cluster.
 
         `sources` has a digest of each table's schema and files in the backup. `slicing` returns how
-        a created table is split into key ranges for loading. `digest` is that of the checkpoint.
+        a created table is split into key ranges for loading.
 
         `resumes` says whether the user has asked to keep the loaded data.
         """
-        self._resumes, self._digest = resumes, digest
+        self._resumes = resumes
         self._tables, self._stores, self._sources, self._slicing = tables, stores, sources, slicing
 
     def obstacle(self, each: ChosenTable, record: TableProgress, found: Table | None) -> str | None:
@@ -226,7 +222,7 @@ class ResumeInspector:
             added = [e for e in found.indexes if e.id > record.last_index_id]
             own = [e for e in found.indexes if not (e in added and e.name.folded in names)]
             forms.append(replace(found, fk_info=None, index_info=own))
-        return any(definition_digest(e, self._digest, changing) == record.definition for e in forms)
+        return any(definition_digest(e, changing) == record.definition for e in forms)
 
     def _loaded_rows(self, each: ChosenTable, record: TableProgress, found: Table) -> KeySet:
         if record.stage >= Stage.LOADED:

@@ -225,12 +225,10 @@ class _TableRestore:
 
     @cached_property
     def _digests(self) -> dict[TableName, str]:
-        return self._source.digests(self._progress.digest)
+        return self._source.digests()
 
     def _slicing(self, each: ChosenTable, created: Table) -> Slicing:
-        return Slicing(
-            self._source.loaded_parts(each, created), self._borders, self._progress.digest
-        )
+        return Slicing(self._source.loaded_parts(each, created), self._borders)
 
     def check_definitions(self, *, is_preview: bool = False) -> None:
         """Raise UsageError unless the selected tables can be created in the cluster.
@@ -338,11 +336,14 @@ class _TableRestore:
             self._sql.wait_for_jobs({folded(name) for name in names}, self._warn)
         found = read_tables(self._pd, names)
         adopt_objects(tables, self._records, found)
+        tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
+        if not self._progress.has_json_digests:
+            self._start_again()
+            return
         complete = (e for e in tables.remaining if tables.has(e) or e.new_name in tables.published)
         tables.keep(
             e.new_name for e in complete if self._records[e.new_name].stage is Stage.PUBLISHED
         )
-        tables.adopt_databases([tables.chosen[at].new_name[0] for at in self._progress.databases])
         resumes = self._request.into.resume
         if not resumes and (
             tables.published or any(tables.has(e) and not e.has_rows for e in tables.remaining)
@@ -366,6 +367,19 @@ class _TableRestore:
         else:
             self._use(self._new_progress())
 
+    def _start_again(self) -> None:
+        """Replace an earlier release's progress; raise UsageError while its tables are left."""
+        problem = "an earlier release of bkctl began this restore, so it cannot be resumed"
+        if self._tables.has_unfinished:
+            raise UsageError(
+                f"{problem}. Save any rows that clients have written to its unfinished tables, "
+                f"drop those with: {private('; '.join(self._tables.removal))}. Then start again, "
+                "without --resume"
+            )
+        if self._request.into.resume:
+            raise UsageError(f"{problem}. To start again, omit --resume")
+        self._use(self._new_progress())
+
     def _inspect(self, found: dict[TableName, Table]) -> None:
         """Decide which tables of an interrupted restore to keep, and which to load again.
 
@@ -374,12 +388,7 @@ class _TableRestore:
         """
         tables, resumes = self._tables, self._request.into.resume
         inspector = ResumeInspector(
-            tables,
-            self._stores,
-            self._digests,
-            self._slicing,
-            self._progress.digest,
-            resumes=resumes,
+            tables, self._stores, self._digests, self._slicing, resumes=resumes
         )
         self._continues = True
         for each in tables.unpublished:
@@ -583,7 +592,7 @@ class _TableRestore:
             notes += [f"{what} was not restored" for what in losses(each.table, created)]
             record.last_index_id = max((index.id for index in created.indexes), default=0)
             record.source = self._digests[each.new_name]
-            record.definition = definition_digest(created, self._progress.digest)
+            record.definition = definition_digest(created)
             record.keep_notes(notes)
 
     def _read_created(self) -> dict[TableName, Table]:

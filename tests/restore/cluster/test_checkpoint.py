@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import random
 from collections.abc import Callable
@@ -14,7 +13,6 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.clients.ingest.importing import Importer
-from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError, StorageError, UsageError
 from bkctl.maintain.fetch.download import FetchSettings
 from bkctl.repository.locking import lock
@@ -23,7 +21,7 @@ from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.cluster.checkpoint import Checkpoint, CheckpointSubject, Numbers, open_checkpoint
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.run import restore_into_cluster
-from bkctl.restore.plan import RestoreRequest, make_restore_plan
+from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.restore.into_cluster import Archive, restore
@@ -146,24 +144,12 @@ def test_a_changed_checkpoint_is_never_resumed(tmp_path: Path) -> None:
         assert checkpoint.state is None
 
 
-@pytest.mark.thorough
-def test_a_checkpoint_of_bkctl_0_10_is_resumed(archive: Archive, tmp_path: Path) -> None:
-    spec = parse_storage(str(archive.repository))
-    with open_storage(spec) as storage:
-        plan = make_restore_plan(RestoreRequest(BackupChoice(spec), Path()), storage)
-    lines = [f"{each.number} {each.file.sha256.hex()}" for each in plan.files]
-    windows = [each.window or (b"", b"") for each in plan.files]
-    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
-        named = [str(pd.cluster_id), *(each.name for each in plan.chain)]
-        named += (f"{e} {a.hex()} {b.hex()}" for e, (a, b) in zip(lines, windows, strict=True))
-        digest = hashlib.sha256("\n".join(named).encode()).hexdigest()[:16]
-        path = tmp_path / "state" / "bkctl" / f"restore-{digest}"
-        path.parent.mkdir(parents=True)
-        path.write_text("\n".join(["begun", *lines[1:], lines[0][:9]]))
-        # The cluster lacks the files that this checkpoint lists.
-        done = restore(archive, cluster, tmp_path, "--resume", "--json", "--no-verify")
-        assert (done.code, done.document["files_taken_up"]) == (0, len(lines) - 1)
-        assert not path.exists()
+def test_a_checkpoint_of_bkctl_0_10_is_not_resumed(tmp_path: Path) -> None:
+    (tmp_path / NAME).write_text(f"begun\n0 {'0' * 64}\n")
+    with pytest.raises(UsageError, match=r"another release.* start again"), opened(tmp_path):
+        pass
+    with opened(tmp_path, resumes=False) as checkpoint:
+        assert checkpoint.state is None
 
 
 @pytest.mark.thorough

@@ -6,7 +6,7 @@ import hashlib
 
 from msgspec.structs import replace
 
-from bkctl.restore.tidb.progress import Progress, definition_digest, json_digest, restore_digest
+from bkctl.restore.tidb.progress import json_digest, restore_digest
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.table_info import read_model
 
@@ -25,13 +25,6 @@ DOCUMENT = {
         }
     ],
 }
-
-
-def test_a_table_has_the_digests_that_0_22_4_has_stored():
-    table = read_model(DOCUMENT, "t")
-    digest = Progress(1, 1, []).digest
-    assert digest((table, [])) == "2927de3649eaf00e"
-    assert definition_digest(table, digest) == "734ee546f3c8162a"
 
 
 def test_a_digest_is_of_canonical_json_without_defaults():

@@ -11,7 +11,6 @@ import pytest
 from bkctl.clients.ingest.importing import Importer
 from bkctl.errors import ClusterError
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables
-from bkctl.restore.tidb.progress import Progress, TableProgress
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.sql import Rows
@@ -223,19 +222,24 @@ def test_a_repeated_command_succeeds_and_leaves_nothing_behind(
     assert done.document["bytes_taken_up"] == (0 if has_other_files else expected[1][0]["bytes"])
 
 
-def test_a_restore_that_0_23_0_began_is_resumed(site: Site, expected: Expected) -> None:
-    earlier = Progress(1, 96 << 20, [TableProgress()])
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("bkctl.restore.tidb.run._TableRestore._new_progress", lambda own: earlier)
-        site.load_orders()
+def test_a_restore_that_0_23_0_began_is_started_again(site: Site, expected: Expected) -> None:
+    drop = "DROP TABLE `{}`.`{}`".format(*site.load_orders())
     (checkpoint,) = site.checkpoints.iterdir()
-    line, flag = checkpoint.read_bytes().splitlines()[0], b',"has_json_digests":false'
+    line, flag = checkpoint.read_bytes().splitlines()[0], b',"has_json_digests":true'
     assert line.count(flag) == 1
     line = line.replace(flag, b"")
     checkpoint.write_bytes(b"%s\n%s\n" % (line, hashlib.sha256(line).hexdigest().encode()))
-    done = site.restore(*ORDERS, "--resume")
+    before = dict(site.tidb.tables)
+    for options in (), ("--resume",):
+        refused = site.restore(*ORDERS, *options)
+        assert (refused.code, site.tidb.tables) == (2, before)
+        assert re.search(f"an earlier release .*{drop}.* start again", refused.stderr)
+    site.tidb.answer(drop)
+    refused = site.restore(*ORDERS, "--resume")
+    assert (refused.code, "To start again, omit --resume" in refused.stderr) == (2, True)
+    done = site.restore(*ORDERS)
     assert_orders(site, done, expected)
-    assert done.document["bytes_taken_up"] == expected[1][0]["bytes"]
+    assert done.document["bytes_taken_up"] == 0
 
 
 def test_a_restore_starts_again_once_its_leftovers_are_dropped(
