@@ -64,6 +64,14 @@ def test_short_help_fits_a_screen_and_points_to_help_all(name):
     assert f"bkctl {name}" in outcome.stdout.split("Examples")[1]
     assert f"bkctl {name} --help-all" in outcome.stdout
     assert bkctl("help", name).stdout == outcome.stdout
+    assert outcome.stdout.count("(") == outcome.stdout.count(")")
+
+
+@pytest.mark.parametrize(
+    ("name", "told"), [("doctor", "--topology NAME|FILE"), ("restore", "delete the rows added")]
+)
+def test_short_help_has_what_a_user_must_not_miss(name: str, told: str) -> None:
+    assert told in " ".join(bkctl(name, "--help").stdout.split())
 
 
 @pytest.mark.thorough
@@ -288,6 +296,11 @@ def test_a_log_file_that_cannot_be_written_starts_nothing(tmp_path: Path) -> Non
     [
         (["list", "--nonsense=x"], "No such option: --nonsense; see bkctl list --help"),
         (["get"], "Missing argument 'KEY'; see bkctl get --help"),
+        (
+            ["doctor", "--pd", "127.0.0.1:1"],
+            "doctor has no --pd, because it reads the stores' files, even if PD is down. Name the "
+            "cluster with --topology NAME, or each store's directory with --db DIR",
+        ),
         (["--json", "list"], "--json is an option of list; write bkctl list --json"),
         (
             ["backup", "--jobs", "many"],

@@ -72,6 +72,9 @@ def with_br_hint(message: str, words: Sequence[str], option: str = "", missing: 
         hints.append("For a dry run, use bkctl ranges with the same stores and time range")
     if command == "verify" and is_unknown and option == "--db":
         message, hints = "verify has no --db", ["Name each store with --against DIR"]
+    if command == "doctor" and is_unknown and option == "--pd":
+        message = "doctor has no --pd, because it reads the stores' files, even if PD is down"
+        hints = ["Name the cluster with --topology NAME, or each store's directory with --db DIR"]
     if command == "backup" and not hints and (name := _cluster_name(missing, words)):
         hints.append(f"If {name} is a TiUP cluster, run bkctl backup --topology {name}")
     return ". ".join([message.rstrip("."), *hints]) if hints else message

@@ -22,7 +22,8 @@ _EVERYDAY = {
     "--storage --log",
     "copy": "--store-id --dry-run --wait-others --rate-limit --json",
     "delete": "--storage --with-dependents --dry-run --wait-others --json",
-    "doctor": "--db --storage --raft-dir --wal-dir --master-key --work-dir --jobs --json",
+    "doctor": "--topology --db --storage --raft-dir --wal-dir --master-key --work-dir --jobs "
+    "--json",
     "prune": "--storage --store-id --keep-last --keep-daily --keep-weekly --keep-monthly "
     "--keep-within --keep-tag --leftovers-after --dry-run --json",
     "export": "--storage --db --topology --to --format --filter --at --file-size --compression "
@@ -121,6 +122,13 @@ def _is_everyday(command: Any, parameter: Any) -> bool:
     return not names & _COMMON and "--help" not in names
 
 
+def _first_clause(description: str) -> str:
+    """Return an option's description up to the first end of a clause outside parentheses."""
+    clauses = (description[: end.start()] for end in _END.finditer(description))
+    whole = (each for each in clauses if each.count("(") == each.count(")"))
+    return next(whole, description).rstrip(".")
+
+
 def _write_options(
     ctx: Any, formatter: Any, parameters: Sequence[Any], *, is_short: bool = False
 ) -> None:
@@ -139,7 +147,7 @@ def _write_options(
         elif "--help" in parameter.opts:
             heading = _LAST
         if is_short:
-            description = _END.split(description, maxsplit=1)[0].rstrip(".")
+            description = _first_clause(description)
         groups.setdefault(heading, []).append((usage, description))
     for heading in sorted(groups, key=lambda each: (each != "Arguments", each == _LAST)):
         with formatter.section(heading):

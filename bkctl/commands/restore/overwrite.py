@@ -27,9 +27,9 @@ AsNew = Annotated[
     option(
         "--as-new",
         help=(
-            "With --pd, reset data in the running cluster to the backup's state. Rows are "
-            "written with a new commit timestamp. Keys in the restored range that were added "
-            "after the backup are deleted."
+            "With --pd, reset a running cluster's data to the backup, and delete the rows added "
+            "since. This affects all keys in the restored range. Rows are written with a new "
+            "commit timestamp."
         ),
     ),
 ]
