@@ -131,7 +131,7 @@ def _assess_log(
     from bkctl.pitr.replay.backup import find_recorded_gaps
     from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, log_subject
     from bkctl.repository.catalog.health import LogHealth, last_pass
-    from bkctl.repository.catalog.log_backup import NO_CHECKPOINT
+    from bkctl.repository.catalog.log_backup import NO_CHECKPOINT, LogRange
     from bkctl.repository.catalog.log_comparisons import overdue_warning, read_last_comparison
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
@@ -144,6 +144,8 @@ def _assess_log(
         verified, findings = last_pass(records, subject, "log"), records.findings(subject)
         health = LogHealth(storage.url, found.cluster_id, found.range, verified, findings)
         health = replace(health, compared=read_last_comparison(records, subject))
+        if found.range.lacks_checkpoint and found.range.is_new(time.time()):
+            return replace(health, range=LogRange(found.range.start_ts, found.range.start_ts))
         if found.range.lacks_checkpoint:
             problem = f"{storage.url}: the log backup {NO_CHECKPOINT}"
             return replace(health, findings=(OpenFinding(FindingKind.FILES, problem),))

@@ -116,14 +116,22 @@ class ChainHealth(Struct, frozen=True):
 
         The range starts at the first usable backup after the log's last known gap.
         """
-        facts = self.newest.facts
-        if log.findings or facts.mode != "txn" or log.cluster_id not in (0, facts.cluster_id):
+        if not self._can_use(log):
             return None
         after_gap = {each.backup for each in self.problems if each.finding.kind is FindingKind.LOG}
         ends = {each.name: each.facts.end_ts or 0 for each in self.restorable}
         start_ts = max((log.range.start_ts, *(ends.get(name, 0) for name in after_gap)))
         usable = [ts for ts in ends.values() if start_ts <= ts <= log.range.end_ts]
         return LogRange(min(usable), log.range.end_ts) if usable else None
+
+    def is_ahead_of(self, log: LogHealth, now: float) -> bool:
+        """Return whether a backup becomes a base of `log` once the log's checkpoint reaches it."""
+        past = (each for each in self.restorable if not each.is_in_future(now))
+        return self._can_use(log) and any((e.facts.end_ts or 0) > log.range.end_ts for e in past)
+
+    def _can_use(self, log: LogHealth) -> bool:
+        facts = self.newest.facts
+        return not log.findings and facts.mode == "txn" and log.cluster_id in (0, facts.cluster_id)
 
 
 class LogHealth(Struct, frozen=True):
@@ -148,8 +156,12 @@ class LogHealth(Struct, frozen=True):
             return Condition.DAMAGED
         if self.gaps:
             return Condition.INCOMPLETE
-        has_base = any(each.times_with(self) for each in chains)
-        return Condition.OK if has_base and not self.range.stall_warning(now) else Condition.STALE
+        is_working = self.has_base(chains, now) and not self.range.stall_warning(now)
+        return Condition.OK if is_working else Condition.STALE
+
+    def has_base(self, chains: Sequence[ChainHealth], now: float) -> bool:
+        """Return whether the log continues an intact backup, or will once it has advanced."""
+        return any(each.times_with(self) or each.is_ahead_of(self, now) for each in chains)
 
 
 class StatusRequest(Struct, frozen=True):

@@ -39,6 +39,8 @@ _CHECKPOINT_SIZE = 8
 _MAX_TEXT = 4096
 # TiKV flushes a log backup every three minutes by default, even without writes.
 _STALLED_SECONDS = 3600
+# A task writes its first checkpoint file within this time, possibly after its first flush.
+_NEW_SECONDS = 900
 
 
 class LogRange(Struct, frozen=True):
@@ -51,6 +53,10 @@ class LogRange(Struct, frozen=True):
     end_ts: int
     is_truncated: bool = False
     lacks_checkpoint: bool = False
+
+    def is_new(self, now: float) -> bool:
+        """Return whether the task has begun so recently that it may have no checkpoint yet."""
+        return not self.is_truncated and now - physical_ms(self.start_ts) / 1000 <= _NEW_SECONDS
 
     def stall_warning(self, now: float) -> str:
         """Return a warning if the log's checkpoint is so old that the task seems stalled, or ""."""

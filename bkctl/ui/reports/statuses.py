@@ -159,8 +159,9 @@ def status_warnings(status: RepositoryStatus) -> Iterator[str]:
     if (log := status.log) is None:
         return
     if log.findings:
-        yield f"the log backup is corrupt: {log.findings[0].message}. Take a backup now"
-    elif not any(each.times_with(log) for each in status.chains):
+        step = "Check the task with br log status" if log.range.lacks_checkpoint else ""
+        yield f"the log backup is corrupt: {log.findings[0].message}. {step or 'Take a backup now'}"
+    elif not log.has_base(status.chains, status.now):
         yield (
             "the log cannot be restored, because no intact backup of its cluster ends in it; take "
             "a backup now"
@@ -237,7 +238,9 @@ def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple
     if status.log is not None:
         times = chain.times_with(status.log)
         span = times and f"from {_time(times.start_ts)} to {_time(times.end_ts)}"
-        yield "with log", span or "no further time"
+        is_ahead = chain.is_ahead_of(status.log, status.now)
+        why = ", until the log's checkpoint reaches the backup" if is_ahead else ""
+        yield "with log", span or f"no further time{why}"
         if span:
             yield "", "except for indexes and rows that were ingested after the preceding backup"
     yield from (("warning", each) for each in chain.warnings)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
+import time
 import uuid
 
 import pytest
 
+from bkctl.codec.tso import compose
+from tests.support.br.log_writer import LogWriter
 from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.pitr.scenes import END_TS, PLAIN, Scene
@@ -47,3 +51,33 @@ def test_skip_damaged_reads_the_rows(tmp_path, content, name):
     ):
         done = bkctl(*words)
         assert (done.code, "has no checkpoint" in done.stdout + done.stderr) == (5, True)
+
+
+@pytest.mark.parametrize(
+    ("state", "log_age", "backup_age", "code", "told"),
+    [
+        ("begun", 120, 60, 0, ""),
+        ("flushed", 120, 60, 0, ""),
+        ("behind the backup", 120, 60, 0, ""),
+        ("begun", 120, 180, 9, "take a backup now"),
+        ("flushed", 120, 180, 9, "take a backup now"),
+        ("begun", 7200, 60, 9, "has not advanced"),
+        ("flushed", 1200, 60, 5, "has no checkpoint"),
+    ],
+)
+def test_status_asks_for_a_backup_only_if_a_new_log_needs_one(
+    tmp_path, state, log_age, backup_age, code, told
+):
+    start_ts, backup_ts = (compose(int(time.time() - age) * 1000) for age in (log_age, backup_age))
+    Scene(tmp_path).backup("first", backup_ts, {PLAIN: {1: 2}})
+    log = LogWriter(tmp_path / "new", start_ts)
+    if state != "begun":
+        log.put(row_key(PLAIN, 3), b"value", start_ts + 1, start_ts + 2)
+        log.finish(start_ts + 3)
+    if state == "flushed":
+        shutil.rmtree(log.folder / "v1/global_checkpoint")
+        (meta,) = log.folder.glob("v1/backupmeta/*")
+        meta.rename(meta.with_stem(f"{start_ts + 3}-{uuid.UUID(int=1)}"))
+    done = bkctl("status", "--storage", tmp_path / "repo", "--log", log.folder)
+    assert (done.code, told in done.stderr, bool(done.stderr)) == (code, True, bool(told))
+    assert ("take a backup now" in done.stderr.lower()) == (told == "take a backup now")
