@@ -2,6 +2,7 @@
 
     python -m tests.upstream TIDB TIKV KVPROTO
 
+The arguments are Git repositories. The heads of `master` and of the release branches are read.
 A name is known if bkctl's code handles it, or if `upstream.toml` says why it need not. The exit
 code is 1 if a name is new, and 2 if a definition is not where this script looks for it.
 """
@@ -9,11 +10,12 @@ code is 1 if a name is new, and 2 if a definition is not where this script looks
 from __future__ import annotations
 
 import re
+import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from google.protobuf.descriptor import Descriptor
 
@@ -25,12 +27,21 @@ from bkctl.mvcc.format.write import WriteRecord, parse_write
 from bkctl.pitr.log.schemas import _CREATE_PARTITIONS
 from bkctl.raft.raft_apply.replica import _FLASHBACK_FLAG
 from bkctl.repository.backup_dir.own_files import _OWN_NAME
+from bkctl.repository.backupmeta.stream_parser import _LATEST_SCHEMA_VERSION
+from bkctl.sst.format.footer import MAX_FORMAT_VERSION
 from bkctl.tidb.schema import ddl_jobs
 from bkctl.tidb.values.supported_features import _COLUMN, _INDEX, _TABLE, _Layout
 
 Unknown = Iterator[tuple[str, str]]
 """The kinds and names of what bkctl's code does not handle."""
 
+# Of the series in this range, only X.1 and X.5 get patches.
+_OLDEST_SERIES, _NEWEST_SERIES = (6, 5), (8, 5)
+_BR, _TIKV_BACKUP = "br/pkg/**/*.go", "components/*backup*/src/**/*.rs"
+# Lightning, and the clients of PD, etcd and the clouds, define no format of a backup.
+_UNRELATED = re.compile(
+    r"br/pkg/(aws|conn|glue|lightning|pdutil|storage|streamhelper)/|backup-stream/src/metadata/"
+)
 # TiDB 6.5 has no `pkg`, and 8.4 moved the definitions out of the parser.
 _MODEL = ("pkg/meta/model/*.go", "pkg/parser/model/*.go", "parser/model/*.go")
 _FIELD_TYPE = ("pkg/parser/types/field_type.go", "parser/types/field_type.go")
@@ -52,18 +63,54 @@ _ROOTS = {
 
 
 class MissingError(Exception):
-    """Raised for a definition that a checkout does not have in the expected place or form."""
+    """Raised for a definition that a repository does not have in the expected place or form."""
 
 
-def read(root: Path, *patterns: str) -> str:
-    """Return the text of the matching source files, without tests and line comments."""
-    paths = [path for each in patterns for path in sorted(root.glob(each))]
-    paths = [each for each in paths if not _TEST.search(str(each.relative_to(root)))]
-    if not paths:
-        raise MissingError(f"{' or '.join(patterns)} in {root}")
-    texts = (each.read_text("utf-8", "replace") for each in paths)
-    code = (re.sub(r"(?ms)^(pub )?mod tests? \{.*?^\}", "", each) for each in texts)
-    return re.sub(r"(?m)(^|\s)//.*", "", "\n".join(code))
+def git(repository: Path, *words: str) -> str:
+    done = subprocess.run(["git", "-C", repository, *words], capture_output=True, check=False)
+    if done.returncode:
+        raise MissingError(f"the source in {repository} ({done.stderr.decode().strip()})")
+    return done.stdout.decode("utf-8", "replace")
+
+
+def branches(repository: Path) -> dict[str, str]:
+    """Return the heads of `master` and the maintained release branches, as last fetched."""
+    listed = git(repository, "show-ref")
+    pattern = r"(?m)^(\w+) refs/(?:heads|remotes/origin)/(master|release-(\d+)\.(\d+))$"
+    heads = {}
+    for commit, name, major, minor in re.findall(pattern, listed):
+        series = int(major or 0), int(minor or 0)
+        is_patched = series >= _OLDEST_SERIES and series[1] in (1, 5)
+        if name == "master" or is_patched or series > _NEWEST_SERIES:
+            heads[name] = commit
+    if not heads.keys() - {"master"}:
+        raise MissingError(f"a release branch in {repository}")
+    return heads
+
+
+class Source:
+    """The files at the head of a branch."""
+
+    def __init__(self, repository: Path, branch: str) -> None:
+        self._repository, self._commit = repository, branches(repository).get(branch)
+        if not self._commit:
+            raise MissingError(f"the branch in {repository}")
+        paths = git(repository, "ls-tree", "-r", "-z", "--name-only", self._commit).split("\0")
+        self._paths = [
+            PurePosixPath(each)
+            for each in paths
+            if each.endswith((".go", ".rs", ".proto")) and not _TEST.search(each)
+        ]
+
+    def read(self, *patterns: str, without: re.Pattern[str] | None = None) -> str:
+        """Return the text of the matching files, without tests and line comments."""
+        paths = [each for each in self._paths if any(map(each.full_match, patterns))]
+        paths = [each for each in paths if not (without and without.search(str(each)))]
+        if not paths:
+            raise MissingError(f"{' or '.join(patterns)} in {self._repository}")
+        text = git(self._repository, "show", *(f"{self._commit}:{each}" for each in paths))
+        code = re.sub(r"(?ms)^(pub(\(crate\))? )?mod tests? \{.*?^\}", "", text)
+        return re.sub(r"(?m)(^|\s)//.*", "", code)
 
 
 def find(pattern: str, text: str, what: str) -> list:
@@ -88,9 +135,9 @@ def json_fields(go: str, struct: str, layout: _Layout) -> Unknown:
             yield struct, name
 
 
-def definitions(tidb: Path) -> Unknown:
+def definitions(tidb: Source) -> Unknown:
     """Compare the fields and format versions of TiDB's definitions, and its DDL job types."""
-    go = read(tidb, *_MODEL) + read(tidb, *_FIELD_TYPE)
+    go = tidb.read(*_MODEL) + tidb.read(*_FIELD_TYPE)
     yield from json_fields(go, "TableInfo", _TABLE)
     yield from json_fields(go, "DBInfo", _Layout(""))
     newest = {
@@ -109,10 +156,10 @@ def definitions(tidb: Path) -> Unknown:
             yield "ActionType", name
 
 
-def log_folders(root: Path, files: str) -> set[str]:
+def log_folders(source: Source, files: str) -> set[str]:
     """Return the names that a program puts below a log backup's `v1`."""
-    text = read(root, files)
-    find('"v1/backupmeta', text, f"the log's folders in {root / files}")
+    text = source.read(files)
+    find('"v1/backupmeta', text, f"the log's folders in {files}")
     return set(re.findall(r'(?:"/?v1/|[({]"v1",\s*")([A-Za-z_]\w*)', text))
 
 
@@ -137,16 +184,16 @@ def proto_fields(protos: dict[str, str], name: str, own: Descriptor) -> Unknown:
                 pending.append((inner, found.message_type or found.enum_type))
 
 
-def blocklist_fields(tidb: Path) -> Unknown:
+def blocklist_fields(tidb: Source) -> Unknown:
     """Compare br's record of a `br restore point`, which is not defined in kvproto."""
-    struct, go = "LogRestoreTableIDsBlocklistFile", read(tidb, "br/pkg/restore/*.go")
+    struct, go = "LogRestoreTableIDsBlocklistFile", tidb.read("br/pkg/restore/*.go")
     body = find(rf"^type {struct} struct \{{(.*?)^\}}", go, f"br's struct {struct}")[0]
     for number, name in find(r'protobuf:"\w+,(\d+),.*?name=(\w+)', body, f"the fields of {struct}"):
         if int(number) not in log_backup_pb2.RestoreBlocklist.DESCRIPTOR.fields_by_number:
             yield struct, name
 
 
-def metadata(tidb: Path, tikv: Path, kvproto: Path) -> Unknown:
+def metadata(tidb: Source, tikv: Source, kvproto: Source) -> Unknown:
     """Compare the log's folders, the metadata of backups and logs, and the Raft commands."""
     folders = log_folders(tidb, "br/**/*.go") | log_folders(tikv, "components/**/*.rs")
     for name in folders:
@@ -154,7 +201,7 @@ def metadata(tidb: Path, tikv: Path, kvproto: Path) -> Unknown:
             yield "v1", name
         elif name == "log_restore_tables_blocklists":
             yield from blocklist_fields(tidb)
-    text = read(kvproto, "proto/*.proto", "include/eraftpb.proto")
+    text = kvproto.read("proto/*.proto", "include/eraftpb.proto")
     parts, protos = re.split(r"(?m)^package (\w+);", text), defaultdict(str)
     for package, source in zip(parts[1::2], parts[2::2], strict=True):
         protos[package] += source
@@ -173,11 +220,11 @@ def reads_to_end(parse: Callable[[bytes], Lock | WriteRecord], start: bytes) -> 
     return False
 
 
-def flags(tikv: Path) -> Unknown:
+def flags(tikv: Source) -> Unknown:
     """Try bkctl's parsers on each type and optional field of TiKV's lock and write records."""
-    common = read(tikv, "components/txn_types/src/types.rs")
+    common = tikv.read("components/txn_types/src/types.rs")
     for kind, parse, head in (("Lock", parse_lock, b"\0\1\1"), ("Write", parse_write, b"\1")):
-        rust = read(tikv, f"components/txn_types/src/{kind.lower()}.rs")
+        rust = tikv.read(f"components/txn_types/src/{kind.lower()}.rs")
         types = find(rf"{kind}Type::\w+ => ([A-Z_]+),", rust, f"TiKV's {kind}Type")
         letters = dict(re.findall(r"const (\w+): u8 = ([^;]+);", common + rust))
         for name in {*types, *find(r"\b\w+_PREFIX\b|\bFLAG_\w+", rust, f"TiKV's {kind} flags")}:
@@ -195,17 +242,66 @@ def flags(tikv: Path) -> Unknown:
             yield "WriteBatchFlags", name
 
 
+def format_versions(br: str, rust: str, tikv: Source, kvproto: Source) -> Unknown:
+    """List the version numbers of the formats of backups, SST files and encryption keys."""
+    go = br + kvproto.read("pkg/brpb/*.go")
+    numbers = re.findall(r"(?m)^(?:const |\t)(\w*Version(?:V?\d+)?)(?: +\w+)? += (\d+)$", go)
+    if "BackupSchemaVersion" in br and "BackupSchemaVersion" not in dict(numbers):
+        raise MissingError("the number of kvproto's BackupSchemaVersion")
+    numbers += re.findall(r"const (\w*VERSION\w*): \w+ = (\d+);", rust)
+    config = tikv.read("src/config.rs", "src/config/mod.rs")
+    limits = re.findall(r"format.version larger than (\d+)", config)
+    numbers += [("SstFormatVersion", each) for each in limits]
+    newest = {"BackupSchemaVersion": _LATEST_SCHEMA_VERSION, "SstFormatVersion": MAX_FORMAT_VERSION}
+    yield from ((name, number) for name, number in numbers if int(number) > newest.get(name, -1))
+    for number in find(r"^\tMetaV(\d+)\b", br, "br's versions of backupmeta"):
+        yield "BackupMetaVersion", number
+    header = tikv.read("components/encryption/src/encrypted_file/header.rs")
+    body = find(r"enum Version \{(.*?)\}", header, "TiKV's versions of encrypted files")[0]
+    yield from (("EncryptedFileVersion", number) for number in re.findall(r"= (\d+)", body))
+
+
+def file_names(br: str, rust: str) -> Unknown:
+    """List the strings in the backup code of br and TiKV that look like a path in a storage."""
+    go = re.sub(r"(?ms)^import (\(.*?\)|[^\n]*)", "", br)
+    for text in re.findall(r'"([\w%{][\w%{}:?./-]*)"', go + rust):
+        if re.search(r"^[\w{}%-]+/|\.(c?meta|json|lock|log|sst|txt)$", text):
+            yield "Path", text
+
+
+def compare(repositories: tuple[Path, Path, Path], branch: str) -> set[tuple[str, str]]:
+    """Return all that bkctl's code does not handle in one branch of the three repositories."""
+    try:
+        tidb, tikv, kvproto = (Source(each, branch) for each in repositories)
+        br, rust = tidb.read(_BR, without=_UNRELATED), tikv.read(_TIKV_BACKUP, without=_UNRELATED)
+        return {
+            *definitions(tidb),
+            *metadata(tidb, tikv, kvproto),
+            *flags(tikv),
+            *format_versions(br, rust, tikv, kvproto),
+            *file_names(br, rust),
+        }
+    except MissingError as e:
+        raise MissingError(f"{e}, for {branch}") from e
+
+
 def main(tidb: Path, tikv: Path, kvproto: Path) -> int:
     reviewed = toml_text.loads(Path(__file__).with_suffix(".toml").read_text())
+    new = defaultdict(list)
     try:
-        found = {*definitions(tidb), *metadata(tidb, tikv, kvproto), *flags(tikv)}
+        for branch in (names := sorted(branches(tidb))):
+            for kind, name in compare((tidb, tikv, kvproto), branch):
+                if name not in " ".join(reviewed.get(kind, ())).split():
+                    new[kind, name].append(branch)
     except MissingError as e:
-        print(f"Cannot find {e}. Check the checkout, or adapt tests/upstream.py.", file=sys.stderr)
+        print(f"Cannot find {e}. Fetch it, or adapt tests/upstream.py.", file=sys.stderr)
         return 2
-    new = [(k, name) for k, name in found if name not in " ".join(reviewed.get(k, ())).split()]
-    for kind, name in sorted(new):
-        print(f"{kind}: {name}")
-    print("Handle each, or review it in tests/upstream.toml." if new else "Nothing is new.")
+    for (kind, name), found_in in sorted(new.items()):
+        print(f"{kind}: {name} ({', '.join(found_in)})")
+    if new:
+        print("Handle each, or review it in tests/upstream.toml.")
+    else:
+        print(f"Nothing is new in {', '.join(names)}.")
     return int(bool(new))
 
 
