@@ -9,7 +9,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bkctl
 AZURITE := $(CACHE)/azurite
 GCS_EMULATOR := $(abspath $(BIN))/fake-gcs-server
 
-.PHONY: release-check upstream lock gcs-emulator azurite dist corpus sql-replay sql-forms sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture single-file single-file-lock proto clean
+.PHONY: release-check long-check jobs-test upstream lock gcs-emulator azurite dist corpus sql-replay sql-forms sweep scale mutants demo test thorough collect soak cluster-test real-data check format lint types imports refscan bench bench-stores bench-publish bench-docs reference picture single-file single-file-lock proto clean
 .DEFAULT_GOAL := check
 
 IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info[:2] not in [(3, 13), (3, 14)])' 2>/dev/null
@@ -100,6 +100,9 @@ mutants: $(STAMP)  ## check that the tests catch SAMPLE random changes to the co
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest tests/integration -n 0 -vv -rsf
 
+jobs-test: $(STAMP)  ## take each of the README's jobs through a real cluster with default settings
+	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest tests/integration/test_jobs.py -n 0 -x -vv -rsf --durations 0
+
 # TIDB is a checkout of TiDB's source. BKCTL_CLUSTER_BIN names the programs; options go in CORPUS.
 corpus: $(STAMP)  ## export, load, undo and restore the tables of TiDB's own SQL tests (an hour)
 	@test -n "$(TIDB)" || { echo "usage: make corpus TIDB=CHECKOUT" >&2; exit 2; }
@@ -114,11 +117,11 @@ sql-replay: $(STAMP)  ## run the listed example of each form of SQL statement on
 sql-forms: $(STAMP)  ## list the new forms of SQL statements in TESTS that a real TiDB accepts
 	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m tests.sql_forms record $(TESTS)
 
-# TIDB, TIKV and KVPROTO are checkouts of the same release or branch. They are only read.
-upstream: $(STAMP)  ## list the fields, job types, folders and flags that bkctl does not know
-	@test -n "$(TIDB)" -a -n "$(TIKV)" -a -n "$(KVPROTO)" || \
-		{ echo "usage: make upstream TIDB=CHECKOUT TIKV=CHECKOUT KVPROTO=CHECKOUT" >&2; exit 2; }
-	$(BIN)/python -m tests.upstream "$(TIDB)" "$(TIKV)" "$(KVPROTO)"
+# The variables name Git repositories with the release branches. They are only read.
+upstream: $(STAMP)  ## list the fields, job types, versions, files and flags that bkctl does not know
+	@test -n "$(TIDB_GIT)" -a -n "$(TIKV_GIT)" -a -n "$(KVPROTO_GIT)" || \
+		{ echo "usage: make upstream TIDB_GIT=CLONE TIKV_GIT=CLONE KVPROTO_GIT=CLONE" >&2; exit 2; }
+	$(BIN)/python -m tests.upstream "$(TIDB_GIT)" "$(TIKV_GIT)" "$(KVPROTO_GIT)"
 
 # SETS selects data sets; see examples/real/README.md.
 real-data: $(STAMP)  ## record examples/real again, with the programs in BKCTL_CLUSTER_BIN
@@ -196,9 +199,13 @@ dist: $(STAMP) single-file  ## build the wheel, the source archive and the singl
 	$(BIN)/python -m hatchling build
 	sh tests/examples/try_dist.sh "$$($(BIN)/python -m hatchling version)"
 
-# BKCTL_CLUSTER_BIN and OLDEST_BIN name the newest and the oldest cluster programs; the checkouts are as for `upstream`.
-release-check: $(STAMP)  ## run all checks of a release (many hours); continues after an interruption
-	$(BIN)/python -m tests.release dist/release
+# BKCTL_CLUSTER_BIN names the newest cluster programs; the repositories are as for `upstream`.
+release-check: $(STAMP)  ## run the checks that every release must pass (at most 90 minutes)
+	$(BIN)/python -m tests.release release dist/release
+
+# OLDEST_BIN names the oldest cluster programs, and TIDB is as for `corpus`.
+long-check: $(STAMP)  ## run all cluster tests, the corpus, the scale test and the sweep (many hours)
+	$(BIN)/python -m tests.release long dist/release
 
 single-file-lock: $(SINGLE_FILE_VENV)/.installed  ## pin the newest packages for the single file
 	$(SINGLE_FILE_VENV)/bin/python -m examples.rescue.lock

@@ -1,6 +1,6 @@
-"""Run the checks of a release in turn, and print one table of their results.
+"""Run the checks of a release in turn, and print one table of their results and durations.
 
-    python -m tests.release DIR
+    python -m tests.release release|long DIR
 
 DIR gets each check's output and result. A check that has passed is not repeated, as long as the
 files of `bkctl/` and the check's inputs are the same. The cluster tests and the sweep also continue
@@ -14,7 +14,9 @@ import hashlib
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +30,8 @@ class Check(NamedTuple):
     name: str
     command: str
     needs: tuple[str, ...] = ()
+    skips_tests: bool = True
+    """Whether the check can pass although some of its tests did not run."""
 
 
 # The hosts run the single file that `make dist` has built. The TiUP tests need it.
@@ -36,16 +40,24 @@ _CLUSTER = (
     'BKCTL_CLUSTER_HOST_FILE="$(ls -t dist/bkctl-*-$(uname -m) | sed 1q)"'
 )
 _OLDEST = 'BKCTL_CLUSTER_BIN="$OLDEST_BIN" BKCTL_CLUSTER_NEWER_BIN="$BKCTL_CLUSTER_BIN"'
-CHECKS = (
-    Check("upstream", "make upstream", ("TIDB", "TIKV", "KVPROTO")),
-    Check("ci", ".ci/run"),
-    Check("dist", "make dist"),
-    Check("cluster", _CLUSTER, ("BKCTL_CLUSTER_BIN",)),
-    Check("oldest-cluster", f"{_CLUSTER} {_OLDEST}", ("OLDEST_BIN",)),
-    Check("corpus", "make corpus CORPUS='--share 0.2'", ("BKCTL_CLUSTER_BIN", "TIDB")),
-    Check("scale", "make scale"),
-    Check("sweep", 'make sweep SWEEP_DIR="$PROGRESS"'),
-)
+_DIST = Check("dist", "make dist")
+CHECKS = {
+    "release": (
+        Check("upstream", "make upstream", ("TIDB_GIT", "TIKV_GIT", "KVPROTO_GIT")),
+        Check("sql-replay", "make sql-replay", ("BKCTL_CLUSTER_BIN",)),
+        Check("jobs", "make jobs-test", ("BKCTL_CLUSTER_BIN",), skips_tests=False),
+        Check("ci", ".ci/run"),
+        _DIST,
+    ),
+    "long": (
+        _DIST,
+        Check("cluster", _CLUSTER, ("BKCTL_CLUSTER_BIN",)),
+        Check("oldest-cluster", f"{_CLUSTER} {_OLDEST}", ("OLDEST_BIN",)),
+        Check("corpus", "make corpus CORPUS='--share 0.2'", ("BKCTL_CLUSTER_BIN", "TIDB")),
+        Check("scale", "make scale"),
+        Check("sweep", 'make sweep SWEEP_DIR="$PROGRESS"'),
+    ),
+}
 
 
 def fingerprint(source: Path, check: Check) -> str:
@@ -58,8 +70,8 @@ def fingerprint(source: Path, check: Check) -> str:
     return digest.hexdigest()
 
 
-def run_checks(checks: Sequence[Check], source: Path, work: Path) -> list[tuple[str, str, str]]:
-    """Run the checks that have not passed yet, and return each one's name, result and details."""
+def run_checks(checks: Sequence[Check], source: Path, work: Path) -> list[tuple[str, ...]]:
+    """Run the checks that have not passed yet. Return all names, durations, results and details."""
     work.mkdir(parents=True, exist_ok=True)
     for check in checks:
         if _result(check, source, work)[0] in ("passed", "skipped"):
@@ -71,10 +83,19 @@ def run_checks(checks: Sequence[Check], source: Path, work: Path) -> list[tuple[
         progress = work.absolute() / f"{check.name}-{before[:12]}"
         progress.mkdir(exist_ok=True)
         env = os.environ | {"PROGRESS": str(progress)}
+        start = time.monotonic()
         with log.open("wb") as out:
             if not subprocess.call(["sh", "-c", check.command], stdout=out, stderr=out, env=env):
                 stamp.write_text(before)
-    return [(check.name, *_result(check, source, work)) for check in checks]
+        duration = timedelta(seconds=round(time.monotonic() - start))
+        (work / f"{check.name}.duration").write_text(str(duration))
+        print(f"{check.name}: {_result(check, source, work)[0]} after {duration}", flush=True)
+    return [(each.name, _duration(each, work), *_result(each, source, work)) for each in checks]
+
+
+def _duration(check: Check, work: Path) -> str:
+    path = work / f"{check.name}.duration"
+    return path.read_text() if path.exists() else ""
 
 
 def _result(check: Check, source: Path, work: Path) -> tuple[str, str]:
@@ -86,16 +107,17 @@ def _result(check: Check, source: Path, work: Path) -> tuple[str, str]:
     if stamp.read_text() != fingerprint(source, check):
         return "outdated", "The source has changed since."
     lines = log.read_text(errors="replace").splitlines()
-    return "passed", "\n".join(line for line in lines if line.startswith("Not run: "))
+    not_run = "\n".join(line for line in lines if line.startswith("Not run: "))
+    return "failed" if not_run and not check.skips_tests else "passed", not_run
 
 
 def main() -> int:
-    rows = run_checks(CHECKS, Path("bkctl"), Path(sys.argv[1]))
-    table = Table("Check", "Result", "Details")
+    rows = run_checks(CHECKS[sys.argv[1]], Path("bkctl"), Path(sys.argv[2]))
+    table = Table("Check", "Duration", "Result", "Details")
     for row in rows:
         table.add_row(*row)
     Console(markup=False).print(table)
-    return int(any(result != "passed" for _, result, _ in rows))
+    return int(any(result != "passed" for _, _, result, _ in rows))
 
 
 if __name__ == "__main__":

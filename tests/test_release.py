@@ -1,4 +1,6 @@
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,7 +11,7 @@ from tests.release import Check, run_checks
 def results(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("source").mkdir()
-    return lambda *checks: [row[1:] for row in run_checks(checks, Path("source"), Path("work"))]
+    return lambda *checks: [row[2:] for row in run_checks(checks, Path("source"), Path("work"))]
 
 
 def test_a_passed_check_is_repeated_only_after_a_change(results):
@@ -37,3 +39,17 @@ def test_a_change_during_the_run_outdates_the_results(results):
 def test_skipped_checks_and_tests_are_named(results):
     found = results(Check("a", "false", ("ABSENT_INPUT",)), Check("b", "echo 'Not run: 2 tests.'"))
     assert found == [("skipped", "Set ABSENT_INPUT."), ("passed", "Not run: 2 tests.")]
+
+
+def test_a_check_that_needs_all_its_tests_fails_without_one(results):
+    check = Check("a", "echo 'Not run: 2 tests.'", skips_tests=False)
+    assert results(check) == [("failed", "Not run: 2 tests.")]
+
+
+@pytest.mark.usefixtures("results")
+def test_a_check_keeps_the_duration_of_its_last_run(monkeypatch):
+    monkeypatch.setattr("tests.release.time", SimpleNamespace(monotonic=count(0, 75).__next__))
+    checks = Check("a", "true"), Check("b", "false"), Check("c", "true", ("ABSENT_INPUT",))
+    for _ in range(2):
+        rows = run_checks(checks, Path("source"), Path("work"))
+        assert [row[1] for row in rows] == ["0:01:15", "0:01:15", ""]

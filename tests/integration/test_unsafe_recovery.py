@@ -9,7 +9,6 @@ import re
 import shutil
 import signal
 
-import pymysql
 import pytest
 
 from tests.integration.cluster import Cluster, Settings
@@ -17,6 +16,14 @@ from tests.integration.hosts import hosts_of
 from tests.integration.tools import assert_backup_equals, exported_rows
 from tests.support.integration.checksums import checksums
 from tests.support.integration.control_machine import ControlMachine
+from tests.support.integration.unsafe_recovery import (
+    FAILED,
+    SURVIVOR,
+    create_accounts,
+    left_out,
+    lose_two_stores,
+    write,
+)
 from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster
@@ -27,65 +34,6 @@ _DOCTOR = re.search(r"(?m)^bkctl doctor --topology .*", _README)[0]
 _BACKUP = re.search(r"(?m)^bkctl backup --db '/mnt/.*", _README)[0].replace("/mnt/", "mnt/")
 _RESTORE = re.search(r"(?m)^bkctl restore latest --storage ./last .*", _README)[0]
 _THREE_STORES = Settings(stores=3, defaults=True)
-_SURVIVOR, _FAILED = "tikv1", ("tikv2", "tikv3")
-_RECOVERY = "admin/unsafe/remove-failed-stores"
-
-
-def write(cluster, ids, state):
-    """Write rows, as soon as their Regions have leaders. Every tenth has a long value."""
-
-    def is_written():
-        try:
-            with cluster.sql() as sql:
-                rows = ", ".join(f"({n}, '{state}', '{state * (n % 10 or 400)}')" for n in ids)
-                sql.run(f"REPLACE INTO shop.account VALUES {rows}")
-        except pymysql.OperationalError as error:
-            print(error)
-            return False
-        return True
-
-    cluster.wait_for("a write", is_written)
-
-
-def add_table(cluster):
-    """Create a table, whose split gives the Region of the accounts a new ID."""
-    with cluster.sql() as sql:
-        sql.run("CREATE TABLE shop.note (id INT PRIMARY KEY)")
-        sql.run("INSERT INTO shop.note VALUES (1)")
-
-
-def miss_writes_and_a_split(cluster):
-    cluster.kill([_SURVIVOR])
-    write(cluster, range(1, 321), "lost")
-    add_table(cluster)
-    with cluster.sql() as sql:
-        sql.run("SET tidb_wait_split_region_finish = 0")
-        assert sql.number("SPLIT TABLE shop.account BY (101), (201)") == 2
-    write(cluster, range(1, 321), "lost")
-
-
-def recover(cluster):
-    """Kill the other stores, and have PD go on with the survivor."""
-    request = {"stores": [cluster.store_id(name) for name in _FAILED]}
-    cluster.kill(["tidb"], signal.SIGTERM)
-    cluster.kill(_FAILED)
-    cluster.start(tidb=False, replicated=False, without=_FAILED)
-    cluster.wait_for("PD to miss the stores", lambda: cluster.tell_pd(_RECOVERY, request))
-
-    def has_finished():
-        stage = cluster.ask_pd(f"{_RECOVERY}/show")[-1]["info"].lower()
-        assert not stage.startswith("unsafe recovery failed"), stage
-        return stage == "unsafe recovery finished"
-
-    def knows_all_regions():
-        regions = cluster.ask_pd("regions")["regions"]
-        starts, ends = ({each[key] for each in regions} for key in ("start_key", "end_key"))
-        return bool(regions) and starts == ends
-
-    cluster.wait_for("the recovery", has_finished)
-    # PD forgets all Regions at the end, and TiDB does not start until they have reported again.
-    cluster.wait_for("the Regions' heartbeats", knows_all_regions)
-    cluster.start(replicated=False, without=_FAILED)
 
 
 def run_cron_line(user):
@@ -96,46 +44,31 @@ def run_cron_line(user):
     )
 
 
-def left_out(done):
-    return sorted(set(re.findall(r"store \d+ \([^)]*(tikv\d)\) is not read", done.stderr)))
-
-
 @pytest.fixture(scope="module")
 def old(release, tmp_path_factory):
     """The control machine of the recovered cluster, which has one backup from before."""
     with Cluster(tmp_path_factory.mktemp("old"), release, _THREE_STORES) as cluster:
         cluster.start()
-        with cluster.sql() as sql:
-            sql.run("CREATE DATABASE shop")
-            sql.run(
-                "CREATE TABLE shop.account"
-                " (id INT PRIMARY KEY, state VARCHAR(20), note TEXT, KEY (state))"
-            )
-        write(cluster, range(1, 301), "first")
+        create_accounts(cluster)
         with hosts_of(cluster, names_pd=True) as (hosts, _):
             user = ControlMachine(cluster, hosts)
             (user.home / "mnt").mkdir()
             for store in cluster.stores:
                 (user.home / "mnt" / store.name).symlink_to(store)
             user.run(f"{_CRON_LINE} --ssh-accept-new")
-            miss_writes_and_a_split(cluster)
-            recover(cluster)
-            add_table(cluster)  # The histories now have different Regions for the accounts.
-            write(cluster, [*range(1, 281), 400], "current")
+            lose_two_stores(cluster)
             yield user
 
 
 @pytest.fixture(scope="module")
 def truth(old):
     with old.cluster.sql() as sql:
-        states = sql.run("SELECT state, COUNT(*) FROM shop.account GROUP BY 1 ORDER BY 1")
-        assert states == [(b"current", b"281"), (b"first", b"20")]
         return sql.truth()
 
 
 @pytest.fixture(scope="module")
 def _stopped(old, truth):
-    for name in ("tidb", _SURVIVOR, "pd"):
+    for name in ("tidb", SURVIVOR, "pd"):
         old.cluster.kill([name], signal.SIGTERM)
 
 
@@ -158,7 +91,7 @@ def new(old, release, tmp_path_factory):
 
 
 def test_a_backup_of_the_running_survivor_leaves_out_the_tombstones(old, truth, last):
-    assert left_out(old.run(f"{_BACKUP} --pd {old.cluster.pd}")) == list(_FAILED)
+    assert left_out(old.run(f"{_BACKUP} --pd {old.cluster.pd}")) == list(FAILED)
     assert_backup_equals(truth, last)
 
 
@@ -173,7 +106,7 @@ def test_the_old_disks_alone_have_the_lost_rows(old):
 def test_the_doctor_s_command_saves_the_current_rows(old, truth, last, stores):
     report = old.run(_DOCTOR.replace("--topology prod", stores)).stdout
     (removed,) = re.findall(r"There was an unsafe recovery.*", report)
-    assert re.findall(r"tikv\d", removed) == list(_FAILED)
+    assert re.findall(r"tikv\d", removed) == list(FAILED)
     assert "No restore is needed" not in report
     assert "store delete" not in report
     old.run(report.splitlines()[-1])
@@ -182,7 +115,7 @@ def test_the_doctor_s_command_saves_the_current_rows(old, truth, last, stores):
 
 @pytest.mark.usefixtures("_stopped", "last")
 def test_the_rescue_of_all_disks_restores_the_current_rows(old, truth, new):
-    assert left_out(old.run(_BACKUP)) == list(_FAILED)
+    assert left_out(old.run(_BACKUP)) == list(FAILED)
     old.run(_RESTORE.replace("10.0.0.1:2379", new.cluster.pd))
     new.cluster.start()
     with new.cluster.sql() as sql:
