@@ -65,7 +65,7 @@ from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
 from bkctl.verify.files.file import Finding
 from bkctl.verify.jobs.dispatcher import VerifyWorkers
 from bkctl.verify.jobs.messages import JobResult, ReplayJob
-from bkctl.verify.result import Verification
+from bkctl.verify.result import Verification, distinct
 
 if TYPE_CHECKING:
     from bkctl.codec.cipher import Cipher
@@ -121,8 +121,8 @@ class LogComparer:
 
     def warn(self) -> None:
         """Tell why comparisons were skipped or cut short."""
-        for each in self.found.not_compared:
-            if self.found.extent is Extent.INCOMPLETE:
+        for each in self.found.log.not_compared:
+            if self.found.log.extent is Extent.INCOMPLETE:
                 self._request.notify(Notice(Kind.LOG_INCOMPLETE, {"reason": each}))
             else:
                 self._request.notify(each if self._is_due else routine(each))
@@ -166,8 +166,8 @@ class LogComparer:
                 self._with_backup(each)
         ahead = (e for e in usable_bases(self._catalog, log) if e.facts.reach > log.range.end_ts)
         if newest := max(ahead, key=lambda each: each.as_of, default=None):
-            notice = f"the log does not reach backup {newest.name}, so they were not compared"
-            self.found = replace(self.found, notices=(*self.found.notices, notice))
+            note = f"the log does not reach backup {newest.name}, so they were not compared"
+            self.found = self.found.adding(notes=[note])
 
     def _passed_over(
         self, usable: Sequence[BackupSummary], job: BackupSummary, before_ts: int
@@ -194,9 +194,9 @@ class LogComparer:
             return
         best = list(usable.values())
         due = {*self._tried, *self._passed_over(best, best[0], max(self._tried))}
-        names = (e.later for e in self.found.log_comparisons if e.later and e.is_complete)
+        names = (e.later for e in self.found.log.comparisons if e.later and e.is_complete)
         done = {usable[name].facts.end_ts for name in names}
-        self.found = replace(self.found, due={ts: ts in done for ts in due})
+        self.found = self.found.with_log(due={ts: ts in done for ts in due})
 
     def _awaits_second_backup(self, usable: Sequence[BackupSummary]) -> bool:
         """Return whether the log spans only the newest backup, as its first or by a truncation."""
@@ -276,7 +276,7 @@ class LogComparer:
                 f"tables of backup {found.later} that backup {found.base} lacks were not compared "
                 f"with the log ({len(tables):,}, such as {private(tables[0])})"
             )
-            self.found = replace(self.found, not_checked=(*self.found.not_checked, reason))
+            self.found = self.found.adding(not_checked=[reason])
 
     def _hosts_reaching(self, *readers: ChainReader) -> Workers | None:
         backups = chain_samples(backup for each in readers for backup in each.chain.backups)
@@ -407,13 +407,13 @@ class LogComparer:
         self, comparison: LogComparison, results: Sequence[JobResult]
     ) -> Verification:
         """Return a copy of `self.found` with a `comparison`, and the problems in its `results`."""
-        found = replace(self.found, log_comparisons=(*self.found.log_comparisons, comparison))
+        found = self.found.with_log(comparisons=(*self.found.log.comparisons, comparison))
         damages = [damage for each in results for damage in each.findings]
         if not self._is_known_damaged:
             skipped = [each.log_damage for each in results if each.log_damage]
             skipped = skipped or [each.reason for each in self._salvage.losses]
             damages += (Finding("a restore would stop", None, each) for each in skipped)
-        found = _with_remarks(found, damages, [each.error for each in results if each.error])
+        found = found.adding(damages=damages, errors=(each.error for each in results if each.error))
         reasons = [f"some keys were not compared: {e.obstacle}" for e in results if e.obstacle]
         extent = Extent.COMPLETE if comparison.is_complete else Extent.INCOMPLETE
         return _skipping(found, reasons, extent)
@@ -427,11 +427,11 @@ class LogComparer:
             extent = Extent.NO_BACKUPS if isinstance(e, _NoPairError) else Extent.INCOMPLETE
             self.found = _skipping(self.found, [f"{head}: {e}"], extent)
         except (CorruptionError, DamagedBackupError) as e:
-            found = _with_remarks(self.found, damages=[Finding(head, None, str(e))])
-            self.found = replace(found, extent=Extent.INCOMPLETE)
+            found = self.found.adding(damages=[Finding(head, None, str(e))])
+            self.found = found.with_log(extent=Extent.INCOMPLETE)
         except StorageError as e:
-            found = _with_remarks(self.found, errors=[f"{head}: {e}"])
-            self.found = replace(found, extent=Extent.INCOMPLETE)
+            found = self.found.adding(errors=[f"{head}: {e}"])
+            self.found = found.with_log(extent=Extent.INCOMPLETE)
 
 
 def _is_of_job(backup: BackupSummary, other: BackupSummary) -> bool:
@@ -472,25 +472,12 @@ def _starting_in(part: ComparedRange) -> tuple[BackupFile, ...]:
     return tuple(each for each in part.files if part.start_key <= each.start_key < part.end_key)
 
 
-def _with_remarks(
-    found: Verification,
-    damages: Sequence[Finding] = (),
-    errors: Sequence[str] = (),
-) -> Verification:
-    return replace(
-        found,
-        damages=tuple(dict.fromkeys((*found.damages, *damages))),
-        errors=tuple(dict.fromkeys((*found.errors, *errors))),
-    )
-
-
 def _skipping(found: Verification, reasons: Sequence[str], extent: Extent) -> Verification:
     """Return `found` with the `extent` of one more comparison, and the `reasons` for any rest."""
     order = Extent.INCOMPLETE, Extent.NO_BACKUPS, Extent.COMPLETE
-    return replace(
-        found,
-        not_compared=tuple(dict.fromkeys((*found.not_compared, *reasons))),
-        extent=next(each for each in order if each in (found.extent, extent)),
+    return found.with_log(
+        not_compared=distinct(*found.log.not_compared, *reasons),
+        extent=next(each for each in order if each in (found.log.extent, extent)),
     )
 
 

@@ -27,8 +27,9 @@ def record_backup(records: CheckRecords, backup: BackupSummary, found: Verificat
         return
     records.update(backup.subject, (), former=backup.former_subjects)
     record_files(records, backup.subject, backup.findings, found)
-    if found.denial or not (found.errors or found.part_read or found.level is Level.SIZE):
-        _record_count(records, backup, FindingKind.ACCESS, bool(found.denial), found.denial)
+    denial = next((each.message for each in found.errors if each.is_denied), "")
+    if denial or not (found.errors or found.part_read or found.level is Level.SIZE):
+        _record_count(records, backup, FindingKind.ACCESS, bool(denial), denial)
     # An incomplete check clears no difference, but those that it has found are true.
     if found.differences is not None and not found.damages:
         count, is_whole = found.differences.total, not (found.errors or found.differences.since)
@@ -51,7 +52,7 @@ def record_backup(records: CheckRecords, backup: BackupSummary, found: Verificat
 
 def record_comparisons(records: CheckRecords, catalog: Catalog, found: Verification) -> None:
     """Record each comparison of a log with a later backup, under that backup."""
-    for each in found.log_comparisons:
+    for each in found.log.comparisons:
         if each.later is not None and (each.findings or each.is_complete):
             message = f"the log backup does not lead to its data from {each.base}"
             later = catalog.chains.look_up(each.later)
@@ -76,15 +77,16 @@ def record_files(
     them. If all files were checked and are valid, a passed check is recorded, but not for a log
     whose comparison is incomplete, or that has a sign of lost files.
     """
-    records.update(subject, found.corrupt, list(_checked_again(before, found)))
-    if found.extent is not None and found.log_range is not None:
-        ends = (each.end_ts for each in found.log_comparisons if each.later and each.is_complete)
+    log = found.log
+    records.update(subject, found.to_record, list(_checked_again(before, found)))
+    if log.extent is not None and log.times is not None:
+        ends = (each.end_ts for each in log.comparisons if each.later and each.is_complete)
         end_ts = 0 if found.errors else max(ends, default=0)  # The next run repeats a failed one.
-        done = {ts for ts, is_done in found.due.items() if is_done and not found.errors}
-        last = LastComparison(found.extent, round(time.time(), 3), end_ts, tuple(found.due))
-        write_last_comparison(records, subject, last, done, found.log_range.start_ts)
-    is_open = found.extent is Extent.INCOMPLETE or found.has_overruled_sign
-    if not (found.corrupt or found.errors or found.part_read or is_open):
+        done = {ts for ts, is_done in log.due.items() if is_done and not found.errors}
+        last = LastComparison(log.extent, round(time.time(), 3), end_ts, tuple(log.due))
+        write_last_comparison(records, subject, last, done, log.times.start_ts)
+    is_open = log.extent is Extent.INCOMPLETE or log.has_overruled_sign
+    if not (found.to_record or found.errors or found.part_read or is_open):
         level = Level.DEEP if found.level is Level.ROWS and found.status != "ok" else found.level
         records.add_pass(subject, level.value, time.time())
 
@@ -93,8 +95,8 @@ def _checked_again(before: Sequence[OpenFinding], found: Verification) -> Iterat
     levels, subset = _LEVELS[: _LEVELS.index(found.level.value) + 1], found.part_read
     for each in () if found.errors else before:
         was_read = subset is None or each.file in subset.names or each.level == Level.SIZE.value
-        needs_key = found.lacks_log_key and each.level != Level.SIZE.value
-        if each.file == METADATA_FOLDER and (needs_key or found.has_overruled_sign):
+        needs_key = found.log.lacks_key and each.level != Level.SIZE.value
+        if each.file == METADATA_FOLDER and (needs_key or found.log.has_overruled_sign):
             continue  # It is a sign of lost files.
         if each.kind is FindingKind.FILES and each.level in levels and was_read:
             yield each

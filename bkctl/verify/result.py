@@ -1,11 +1,24 @@
-"""Define the result of verifying one backup."""
+"""Define the result of verifying one backup or log.
+
+A check says what it has found in one of four lists, which differ only in their consequence:
+
+    list           meaning                                       status     exit code
+    damages        the backup is proven corrupt or unusable      damaged    5
+    errors         a check could not finish, so nothing passed   failed     1 (2 if unreadable)
+    not_checked    a part of the request has no answer           ok         0, with a warning
+    notes          information                                   ok         0
+
+Comparisons and the check of rows have reports of their own, whose findings also give exit code 5.
+Exit code 8 does not come from a result, but from the notices that a check gives to the verdict.
+`bkctl.ui.reports.verifications` prints a result, and `records` saves it in the repository.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, UnknownFormatError
 from bkctl.keys import NO_KEYS, KeySet
@@ -24,6 +37,18 @@ from bkctl.verify.level import Level
 from bkctl.verify.rows.report import RowReport
 
 
+class CheckError(Struct, frozen=True):
+    """Why a check could not finish.
+
+    - `is_denied`: the storage refuses one of the backup's files, which the repository records.
+    - `is_unreadable`: the backup needs its key or a newer bkctl, which says nothing against it.
+    """
+
+    message: str
+    is_denied: bool = False
+    is_unreadable: bool = False
+
+
 class PartRead(Struct, frozen=True):
     """Records that only a subset of a backup's files was verified.
 
@@ -36,73 +61,78 @@ class PartRead(Struct, frozen=True):
     names: frozenset[str] = frozenset()
 
 
-class Verification(Struct, frozen=True):
-    """The result of verifying one backup.
+class MissingKeys(Struct, frozen=True):
+    """The keys that a backup lacks even if all its files are intact.
 
-    - `checked_bytes`: the stored bytes that were read.
-    - `damages`: the corruption found.
-    - `errors`: messages about checks that could not be completed.
-    - `differences`: the keys that differ from a store; None if no store was compared.
-    - `holes`: messages about key ranges for which the backup chain is broken.
-    - `uncovered`: the keys that the backup chain never covered.
-    - `part_read`: set if only a subset of the files was read.
-    - `notices`: informational messages.
-    - `not_checked`: warnings about the parts of the requested check that have no answer.
-    - `lacks_log_key`: the records of a log were not searched for signs of lost files.
-    - `has_overruled_sign`: a log shows such a sign, but `--allow-gaps` has kept it from `damages`.
-    - `damaged_keys`: the key ranges of the corrupt or missing SST files.
-    - `damaged_tables`: the TiDB tables in those ranges, which the caller looks up.
-    - `lost`, `uncertain`: the key ranges that make the backup partial.
-    - `rows`: the check of rows against indexes, if it was made.
-    - `replicas`: the comparison of the stores with one another, if there are several.
-    - `log_comparisons`: the comparisons of a log with later backups or with stores.
+    - `holes`: where its chain is broken. Without --allow-gaps, each is also a damage.
+    - `uncovered`: the keys that its chain never covered.
+    - `lost`, `uncertain`: the keys that make the backup partial.
+    """
+
+    holes: tuple[str, ...] = ()
+    uncovered: KeySet = NO_KEYS
+    lost: tuple[UncoveredKeys, ...] = ()
+    uncertain: tuple[UncoveredKeys, ...] = ()
+
+
+class LogResult(Struct, frozen=True):
+    """The part of a result that only a br log backup has.
+
+    - `times`: the times that it covers; None if they cannot be read.
+    - `lacks_key`: its records were not searched for signs of lost files.
+    - `has_overruled_sign`: it shows such a sign, but --allow-gaps has kept that from the damages.
+    - `comparisons`: its comparisons with later backups or with stores.
     - `not_compared`: why such comparisons were skipped or cut short.
     - `extent`: how much of them was made; None if none was asked for.
-    - `due`: the end timestamps of the backups that the log was to be compared with, now or earlier.
+    - `due`: the end timestamps of the backups that it was to be compared with, now or earlier.
       Each maps to whether that is done.
-    - `log_range`: the times that a br log backup covers.
-    - `read_on`: where the files were read, if hosts were available for that.
-    - `corrupt`: the findings to record, which are the `damages` in the backup's own files.
-    - `is_removed`: the backup was deleted before its verification ended.
-    - `is_unreadable`: the backup was not verified, because it needs its key or a newer bkctl.
-    - `denial`: the error about the first of the backup's files that the storage refuses, or "".
-    - `adoption_id`: with --adopt, the ID under which the backup is adopted if it is valid.
-    - `unusable_bases`: the base backups that `damages` names.
     """
+
+    times: LogRange | None = None
+    lacks_key: bool = False
+    has_overruled_sign: bool = False
+    comparisons: tuple[LogComparison, ...] = ()
+    not_compared: tuple[str, ...] = ()
+    extent: Extent | None = None
+    due: dict[int, bool] = {}
+
+
+class Verification(Struct, frozen=True):
+    """The result of verifying one backup or log."""
 
     name: str
     level: Level
-    files: int
-    checked_bytes: int
-    damages: tuple[Finding, ...]
-    errors: tuple[str, ...]
-    seconds: float
-    differences: Differences | None = None
-    holes: tuple[str, ...] = ()
-    uncovered: KeySet = NO_KEYS
+    files: int = 0
+    checked_bytes: int = 0
+    seconds: float = 0.0
     part_read: PartRead | None = None
-    notices: tuple[str, ...] = ()
-    damaged_keys: KeySet = NO_KEYS
-    damaged_tables: tuple[str, ...] = ()
-    log_range: LogRange | None = None
-    lost: tuple[UncoveredKeys, ...] = ()
-    uncertain: tuple[UncoveredKeys, ...] = ()
-    rows: RowReport | None = None
-    replicas: ReplicaCheck | None = None
-    log_comparisons: tuple[LogComparison, ...] = ()
-    not_compared: tuple[str, ...] = ()
-    extent: Extent | None = None
     read_on: ReadPlace | None = None
-    corrupt: tuple[OpenFinding, ...] = ()
+    """Where the files were read, if hosts were available for that."""
     is_removed: bool = False
-    is_unreadable: bool = False
-    denial: str = ""
-    adoption_id: str = ""
-    unusable_bases: frozenset[str] = frozenset()
+    """Whether the backup was deleted before its verification ended."""
+
+    damages: tuple[Finding, ...] = ()
+    errors: tuple[CheckError, ...] = ()
     not_checked: tuple[str, ...] = ()
-    lacks_log_key: bool = False
-    has_overruled_sign: bool = False
-    due: dict[int, bool] = {}
+    notes: tuple[str, ...] = ()
+
+    damaged_keys: KeySet = NO_KEYS
+    """The key ranges of the corrupt or missing SST files."""
+    missing: MissingKeys = MissingKeys()
+    differences: Differences | None = None
+    """The comparison with stores, if it was made."""
+    replicas: ReplicaCheck | None = None
+    """The comparison of these stores with one another, if there are several."""
+    rows: RowReport | None = None
+    """The check of rows against indexes, if it was made."""
+    log: LogResult = LogResult()
+
+    to_record: tuple[OpenFinding, ...] = ()
+    """The damages in the backup's own files, in the form in which the repository keeps them."""
+    unusable_bases: frozenset[str] = frozenset()
+    """The base backups that `damages` already names."""
+    adoption_id: str = ""
+    """With --adopt, the ID under which the backup is adopted if it is valid."""
 
     @property
     def status(self) -> str:
@@ -115,60 +145,47 @@ class Verification(Struct, frozen=True):
             return "differs"
         if self.replicas is not None and self.replicas.differences:
             return "differs"
-        if any(each.findings for each in self.log_comparisons):
+        if any(each.findings for each in self.log.comparisons):
             return "differs"
         if self.rows is not None and self.rows.findings:
             return "inconsistent"
         return "failed" if self.errors else "ok"
 
+    def adding(
+        self,
+        *,
+        damages: Iterable[Finding] = (),
+        errors: Iterable[str] = (),
+        not_checked: Iterable[str] = (),
+        notes: Iterable[str] = (),
+    ) -> Verification:
+        """Return a copy of this result with more entries in its four lists, each only once."""
+        return replace(
+            self,
+            damages=distinct(*self.damages, *damages),
+            errors=distinct(*self.errors, *map(CheckError, errors)),
+            not_checked=distinct(*self.not_checked, *not_checked),
+            notes=distinct(*self.notes, *notes),
+        )
+
+    def with_log(self, **changes: object) -> Verification:
+        """Return a copy of this result with `changes` to the fields of `log`."""
+        return replace(self, log=replace(self.log, **changes))
+
     def with_bases(self, bases: Sequence[Verification]) -> Verification:
-        """Return a copy of this result that also reports corrupt or unverified base backups.
-
-        `bases` are the results of verifying those backups.
-        """
-        damages, errors = list(self.damages), list(self.errors)
+        """Return a copy of this result that also reports its corrupt or unverified `bases`."""
+        found = self
         for base in bases:
-            if base.corrupt and base.name not in self.unusable_bases:
-                damages.append(unusable_base(base.name, base.corrupt[0].message))
+            if base.to_record and base.name not in self.unusable_bases:
+                found = found.adding(damages=[unusable_base(base.name, base.to_record[0].message)])
             elif base.errors or base.is_removed:
-                errors.append(f"its base backup {base.name} could not be verified")
-        return replace(self, damages=tuple(damages), errors=tuple(errors))
+                found = found.adding(errors=[f"its base backup {base.name} could not be verified"])
+        return found
 
-    def to_json_dict(self) -> dict[str, object]:
-        """Return the JSON object of `verify --json`; keys are raw user keys in hexadecimal."""
-        document: dict[str, object] = {
-            "name": self.name,
-            "level": self.level.value,
-            "status": self.status,
-            "files": self.files,
-            "checked_bytes": self.checked_bytes,
-            "damages": [asdict(each) for each in self.damages],
-            "seconds": self.seconds,
-        }
-        if self.log_range is not None:
-            document |= {"start_ts": self.log_range.start_ts, "end_ts": self.log_range.end_ts}
-        if self.damaged_tables:
-            document["damaged_tables"] = list(self.damaged_tables)
-        if self.part_read is not None:
-            document["subset"] = {"part": self.part_read.part, "files": self.part_read.files}
-        if self.notices:
-            document["notices"] = list(self.notices)
-        if self.not_checked:
-            document["not_checked"] = list(self.not_checked)
-        if self.not_compared:
-            document["not_compared"] = list(self.not_compared)
-        if self.holes:
-            document["holes"] = list(self.holes)
-        if self.uncovered:
-            document["uncovered"] = [
-                {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
-                for keys in self.uncovered.ranges
-            ]
-        if self.errors:
-            document["errors"] = list(self.errors)
-        if self.differences is not None:
-            document["differences"] = self.differences.to_json_dict()
-        return document
+
+def distinct[T](*entries: T) -> tuple[T, ...]:
+    """Return the `entries` without repetitions, as several checks can find the same."""
+    return tuple(dict.fromkeys(entries))
 
 
 def unusable_base(name: str, why: str) -> Finding:
@@ -179,9 +196,15 @@ def unusable_base(name: str, why: str) -> Finding:
 def failed_verification(name: str, level: Level, error: BkctlError) -> Verification:
     """Return the result for a backup whose verification failed with `error`."""
     is_unreadable = isinstance(error, UnknownFormatError | EncryptedMetaError)
-    return Verification(name, level, 0, 0, (), (str(error),), 0.0, is_unreadable=is_unreadable)
+    return Verification(name, level, errors=(CheckError(str(error), is_unreadable=is_unreadable),))
 
 
-def removed_verification(name: str, level: Level) -> Verification:
-    """Return the result for a backup that was deleted while it was being verified."""
-    return Verification(name, level, 0, 0, (), (), 0.0, is_removed=True)
+def exit_code(results: Sequence[Verification], *, allows_removed: bool) -> int:
+    """Return the exit code of the worst of the `results`."""
+    readable = [each for each in results if not any(e.is_unreadable for e in each.errors)]
+    states = {each.status for each in readable}
+    if states & {"damaged", "inconsistent", "differs"}:
+        return 5
+    if "failed" in states or ("removed" in states and not allows_removed):
+        return 1
+    return 2 if len(readable) < len(results) else 0

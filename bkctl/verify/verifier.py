@@ -53,7 +53,6 @@ from bkctl.repository.catalog.log_entries import unknown_entry_warnings
 from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data
 from bkctl.repository.catalog.summary import BackupState, BackupSummary, summarize
 from bkctl.repository.read.gate import catalog_of, objections
-from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.storage.wrapping import WrappedStorage
@@ -62,7 +61,6 @@ from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice, Notify, routine
 from bkctl.verify.against.chain_plan import ComparedChain, read_chain
 from bkctl.verify.against.comparison_plan import Against
-from bkctl.verify.against.difference_counts import Differences
 from bkctl.verify.files.file import WRONG_HASH, Finding, group_files_by_range
 from bkctl.verify.files.log_backup import LogChecker
 from bkctl.verify.files.metadata import CheckedMetadata, check_metadata
@@ -71,7 +69,15 @@ from bkctl.verify.jobs.dispatcher import VerifyWorkers
 from bkctl.verify.jobs.messages import CheckJob, JobResult
 from bkctl.verify.level import Level
 from bkctl.verify.records import record_backup, record_comparisons, record_files
-from bkctl.verify.result import PartRead, Verification, unusable_base
+from bkctl.verify.result import (
+    CheckError,
+    LogResult,
+    MissingKeys,
+    PartRead,
+    Verification,
+    distinct,
+    unusable_base,
+)
 from bkctl.verify.store_comparison import StoreComparison
 
 if TYPE_CHECKING:
@@ -176,7 +182,7 @@ class Verifier:
         """Record the verification of a backup, or of the log backup at `log`, in the repository."""
         records, before = self._records, tuple[OpenFinding, ...]()
         try:
-            if log is not None and found.log_range is not None:
+            if log is not None and found.log.times is not None:
                 with open_storage(log) as storage:
                     meta = read_log_meta(find_log(storage))
                 subject = log_subject(meta.cluster_id, meta.start_version)
@@ -187,10 +193,10 @@ class Verifier:
                     before = backup.findings
                     record_backup(records, backup, found)
                     if backup.name in self._opened_with_key and not found.errors:
-                        again = [each for each in found.corrupt if each.needs_key]
+                        again = [each for each in found.to_record if each.needs_key]
                         records.update(backup.subject, again, [e for e in before if e.needs_key])
-                elif backup.name == found.name and any(e.needs_key for e in found.corrupt):
-                    records.update(self._subject_without_key(backup.name), found.corrupt)
+                elif backup.name == found.name and any(e.needs_key for e in found.to_record):
+                    records.update(self._subject_without_key(backup.name), found.to_record)
         except StorageError as e:
             # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
             message = f"{found.name}: {NOT_RECORDED}: {e}"
@@ -207,7 +213,7 @@ class Verifier:
         if not found.adoption_id or found.status != "ok":
             return found
         adopt(self._storage, self.catalog.chains.look_up(found.name).subject, found.adoption_id)
-        return replace(found, notices=(*found.notices, "the backup is now adopted"))
+        return found.adding(notes=["the backup is now adopted"])
 
     def nested_logs(self) -> set[str]:
         """Return the names of the br log backups in the repository's directories."""
@@ -232,7 +238,9 @@ class Verifier:
 
         Raise UsageError if there is no such backup.
         """
-        found = self._completed()
+        found = [(e.modified, e.name) for e in list_backups(self._storage) if e.complete]
+        if (single := self._storage.stat(META_NAME)) is not None:
+            found.append((single.modified, root_name(self._storage)))
         if not found:
             raise UsageError(
                 f"{self._storage.url}: the repository has no complete backup; check the URL"
@@ -246,14 +254,6 @@ class Verifier:
                 f"{self._storage.url}: the repository has no complete single-store backup of "
                 f"store {store_id}; run bkctl list to see the backups"
             )
-        return found
-
-    def _completed(self) -> list[tuple[float, str]]:
-        found = [
-            (entry.modified, entry.name) for entry in list_backups(self._storage) if entry.complete
-        ]
-        if (single := self._storage.stat(META_NAME)) is not None:
-            found.append((single.modified, root_name(self._storage)))
         return found
 
     def verify(
@@ -278,84 +278,62 @@ class Verifier:
             backup_dir = backup_dir.without_key()
         description = check_metadata(backup_dir, schemas=True)
         meta = description.meta
-        if meta is not None and meta.start_version and not meta.end_version:
-            summary = self.catalog.chains.look_up(name)
-            if summary.state is BackupState.LOG:
-                if against is not None and isinstance(backup_dir, RootBackupDir):
-                    raise UsageError(
-                        f"{backup_dir.where} is a br log backup, which cannot be compared with a "
-                        "store without a base backup. Specify it with --log, and the backups with "
-                        "--storage"
-                    )
-                return self.verify_log(name, self)
-        results: list[JobResult] = []
-        differences: Differences | None = None
-        replicas: ReplicaCheck | None = None
-        part_read: PartRead | None = None
-        level, notices = self._level, _extra_files_notice(description.extra_files)
-        corrupt = _to_record(description.findings, Level.SIZE)
+        may_be_log = meta is not None and meta.start_version and not meta.end_version
+        if may_be_log and self.catalog.chains.look_up(name).state is BackupState.LOG:
+            if against is not None and isinstance(backup_dir, RootBackupDir):
+                raise UsageError(
+                    f"{backup_dir.where} is a br log backup, which cannot be compared with a store "
+                    "without a base backup. Specify it with --log, and the backups with --storage"
+                )
+            return self.verify_log(name, self)
+        notes = _extra_files_note(description.extra_files)
+        found = Verification(name, self._level, notes=notes).adding(damages=description.findings)
         own, own_id = self._without_hmac(backup_dir, description)
         has_key = self._cipher is not None and not has_other_key
+        corrupt = _to_record(description.findings, Level.SIZE)
         if meta is not None:
             try:
                 if has_other_key:
                     raise UsageError(f"{backup_dir.where} is encrypted with another key")
-                if level is Level.DEEP or against is not None or self._cipher is not None:
+                if found.level is Level.DEEP or against is not None or self._cipher is not None:
                     check_key(backup_dir.where, backup_dir.open_file, meta.files, self._cipher)
             except UsageError as e:
                 if needs_key:
                     raise
-                level = Level.SHA256 if level is Level.DEEP else level
+                level = Level.SHA256 if found.level is Level.DEEP else found.level
+                found = replace(found, level=level)
+                found = found.adding(notes=[f"its records were not checked: {e}"])
                 own_id, has_key = "", False
-                notices += (f"its records were not checked: {e}",)
-            jobs = self._check_jobs(name, meta, level)
-            if self._subset is not None:
-                read = frozenset(file.name for job in jobs for file in job.files)
-                part_read = PartRead(self._subset.text, len(read), read)
-            samples = self._spec, sample_objects(backup_dir, meta.files)
-            hosts = self.workers.hosts_reaching(samples) if jobs else None
-            results += self.workers.run(jobs, meta, listener, hosts=hosts)
-            corrupt = _to_record([f for each in results for f in each.findings], level) | corrupt
+            found, in_files = self._with_files(found, backup_dir, meta, listener)
+            corrupt = _to_record(in_files, found.level) | corrupt
             if against is not None:
                 compared = StoreComparison(
                     self._spec, self.workers, against, listener, self._cipher, self._notify
                 ).run(backup_dir, description, meta, *self._chain(name, meta, against))
-                differences, replicas = compared.differences, compared.replicas
-                results += compared.results
-        damages = [*description.findings, *(f for result in results for f in result.findings)]
-        missing, holes, uncovered = self._check_chain(name)
+                found = replace(found, differences=compared.differences, replicas=compared.replicas)
+                found = _with_jobs(found, compared.results)
+        bad_bases, missing = self._check_chain(name)
         forgeries = self._check_adoption(name, own, will_adopt=bool(own_id))
-        damages += missing + (forgeries or self._check_plaintext(name, meta))
+        damages = bad_bases + (forgeries or self._check_plaintext(name, meta))
         keyed = self._findings_of_key(backup_dir, description, has_key=has_key)
         damages += (Finding(each.file, None, FAILS_WITH_KEY) for each in keyed if not has_key)
-        if not (missing or holes or uncovered):
-            notices += tuple(filter(None, [missing_data(self.catalog.chains.look_up(name))]))
-        if not self._allow_gaps:
-            damages += (Finding(REPORT_NAME, None, hole) for hole in holes)
-        damaged_files = {damage.file for damage in damages}
-        files = () if meta is None else meta.files
-        return Verification(
-            name=name,
-            level=level,
-            corrupt=(*corrupt.values(), *keyed),
+        damages += (Finding(REPORT_NAME, None, e) for e in missing.holes if not self._allow_gaps)
+        found = found.adding(damages=damages)
+        is_whole = not (bad_bases or missing.holes or missing.uncovered)
+        if is_whole and (note := missing_data(self.catalog.chains.look_up(name))):
+            found = found.adding(notes=[note])
+        if (report := description.report) is not None:
+            missing = replace(missing, lost=report.lost, uncertain=report.uncertain)
+        files, damaged = () if meta is None else meta.files, {each.file for each in found.damages}
+        return replace(
+            found,
             files=len(files),
-            checked_bytes=sum(result.checked_bytes for result in results),
-            # The size check, the content check and the comparison may report the same finding.
-            damages=tuple(dict.fromkeys(damages)),
-            errors=tuple(dict.fromkeys(result.error for result in results if result.error)),
             seconds=round(time.monotonic() - started_at, 3),
-            denial=next((result.error for result in results if result.is_denied), ""),
-            differences=differences,
-            replicas=replicas,
-            holes=holes,
-            uncovered=uncovered,
-            part_read=part_read,
-            notices=notices,
-            damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged_files),
-            lost=() if description.report is None else description.report.lost,
-            uncertain=() if description.report is None else description.report.uncertain,
-            adoption_id=own_id,
+            damaged_keys=KeySet.of(file.keys for file in files if file.name in damaged),
+            missing=missing,
+            to_record=(*corrupt.values(), *keyed),
             unusable_bases=frozenset(each.name for each in self._unusable_bases(name)),
+            adoption_id=own_id,
         )
 
     def verify_log(
@@ -397,16 +375,13 @@ class Verifier:
             level,
             checked.files,
             checked.checked_bytes,
-            tuple(checked.findings),
-            (),
-            round(time.monotonic() - started_at, 3),
+            seconds=round(time.monotonic() - started_at, 3),
             part_read=None if subset is None else PartRead(subset.text, checked.files_read),
-            notices=tuple(checked.notices),
-            log_range=checked.range,
-            corrupt=tuple(corrupt.values()),
+            damages=tuple(checked.findings),
             not_checked=(_NO_LOG_KEY,) if lacks_key else (),
-            lacks_log_key=lacks_key,
-            has_overruled_sign=checked.overruled is not None,
+            notes=tuple(checked.notices),
+            log=LogResult(checked.range, lacks_key, checked.overruled is not None),
+            to_record=tuple(corrupt.values()),
         )
 
     def _has_other_key(self, name: str) -> bool:
@@ -449,11 +424,10 @@ class Verifier:
             for e in files[:1]
         ]
 
-    def _check_chain(self, name: str) -> tuple[list[Finding], tuple[str, ...], KeySet]:
+    def _check_chain(self, name: str) -> tuple[list[Finding], MissingKeys]:
         """Check that the backups on which an incremental backup builds exist and cover its keys.
 
-        Return (missing, corrupt or unfit base backups, messages about gaps in the chain, keys that
-        no backup of the chain covered).
+        Return (missing, corrupt or unfit base backups, the keys that the chain lacks).
 
         A missing base is not reported if the backup was taken with explicit timestamps and names no
         base. Nor is it reported if the storage URL points directly at a single br backup.
@@ -466,7 +440,7 @@ class Verifier:
             why = seen_from(e, self._storage.url)
             is_alone = isinstance(open_backup(self._storage, name), RootBackupDir)
             needs_base = backup.facts.base or (backup.facts.br_tables and not is_alone)
-            return [Finding(META_NAME, None, why)] if needs_base else [], (), NO_KEYS
+            return [Finding(META_NAME, None, why)] if needs_base else [], MissingKeys()
         findings = [unusable_base(each.name, each.remark) for each in self._unusable_bases(name)]
         if problem := chains.base_problem(backup):
             findings.append(Finding(META_NAME, None, problem))
@@ -475,13 +449,13 @@ class Verifier:
         except (CorruptionError, UsageError) as e:
             # A base with a corrupt report, or with a cached summary, is listed as complete.
             why = f"its base backup is not usable: {seen_from(e, self._storage.url)}"
-            return findings or [Finding(META_NAME, None, why)], (), NO_KEYS
+            return findings or [Finding(META_NAME, None, why)], MissingKeys()
         try:
             coverage = self._checks.coverage(chain)
         except (CorruptionError, UsageError):
-            return findings, (), NO_KEYS  # The check of its own metadata reports that.
+            return findings, MissingKeys()  # The check of its own metadata reports that.
         excluded = NO_KEYS if coverage.last is None else coverage.last.excluded
-        return findings, tuple(map(str, coverage.holes)), coverage.uncovered - excluded
+        return findings, MissingKeys(tuple(map(str, coverage.holes)), coverage.uncovered - excluded)
 
     def _unusable_bases(self, name: str) -> list[BackupSummary]:
         """Return the base backups of `name` whose metadata or listing shows damage."""
@@ -544,26 +518,24 @@ class Verifier:
             self._notify(warning)
         return [Finding(META_NAME, None, refusal)] if refusal else []
 
-    def _check_jobs(self, name: str, meta: BackupMeta, level: Level) -> list[CheckJob]:
-        if level is Level.SIZE:
-            return []
-        deep = level is Level.DEEP
-        pairs = group_files_by_range(meta.files, meta.is_raw_kv)
+    def _with_files(
+        self, found: Verification, backup_dir: BackupDir, meta: BackupMeta, listener: Listener
+    ) -> tuple[Verification, list[Finding]]:
+        """Read the backup's files at the level of `found`; return the result, and their damages."""
+        name, is_raw, deep = found.name, meta.is_raw_kv, found.level is Level.DEEP
+        groups = [] if found.level is Level.SIZE else group_files_by_range(meta.files, is_raw)
         if self._subset is not None:
-            pairs = self._subset.of(name, pairs)
-        return [
-            CheckJob(
-                number,
-                self._spec,
-                name,
-                meta.is_raw_kv,
-                deep,
-                files,
-                self._cipher,
-                meta.api_version,
-            )
-            for number, files in enumerate(pairs)
+            groups = self._subset.of(name, groups)
+            read = frozenset(file.name for files in groups for file in files)
+            found = replace(found, part_read=PartRead(self._subset.text, len(read), read))
+        jobs = [
+            CheckJob(number, self._spec, name, is_raw, deep, files, self._cipher, meta.api_version)
+            for number, files in enumerate(groups)
         ]
+        samples = self._spec, sample_objects(backup_dir, meta.files)
+        hosts = self.workers.hosts_reaching(samples) if jobs else None
+        results = self.workers.run(jobs, meta, listener, hosts=hosts)
+        return _with_jobs(found, results), [damage for e in results for damage in e.findings]
 
     def _chain(
         self, name: str, meta: BackupMeta, against: Against
@@ -581,6 +553,16 @@ class Verifier:
             return read_chain(self._storage, summaries, self._cipher), ""
         except (CorruptionError, UsageError) as e:
             return None, str(e) if meta.start_version else ""
+
+
+def _with_jobs(found: Verification, results: Sequence[JobResult]) -> Verification:
+    """Return `found` with what the workers have read and found."""
+    errors = (CheckError(each.error, each.is_denied) for each in results if each.error)
+    return replace(
+        found.adding(damages=(damage for each in results for damage in each.findings)),
+        errors=distinct(*found.errors, *errors),
+        checked_bytes=found.checked_bytes + sum(each.checked_bytes for each in results),
+    )
 
 
 def _last_base_end(repository: Verifier | None, log: LogBackup) -> int:
@@ -614,7 +596,7 @@ def _to_record(findings: Sequence[Finding], level: Level) -> dict[str, OpenFindi
     return by_file
 
 
-def _extra_files_notice(names: Sequence[str]) -> tuple[str, ...]:
+def _extra_files_note(names: Sequence[str]) -> tuple[str, ...]:
     if not names:
         return ()
     more = f" and {len(names) - _SHOWN_FILES:,} more" if len(names) > _SHOWN_FILES else ""

@@ -13,7 +13,7 @@ from bkctl.repository.catalog.listing import Catalog
 from bkctl.storage.local import LocalStorage
 from bkctl.verify.level import Level
 from bkctl.verify.records import record_backup, record_comparisons
-from bkctl.verify.result import PartRead, Verification
+from bkctl.verify.result import CheckError, LogResult, PartRead, Verification
 from tests.support.repository.findings import ROWS, corrupt, read_back
 from tests.support.repository.schedules import backup
 
@@ -29,7 +29,7 @@ def records(tmp_path, monkeypatch):
 
 
 def result(level=Level.SHA256, **more):
-    return replace(Verification("full", level, 1, 1, (), (), 0.0), **more)
+    return Verification("full", level, 1, 1, **more)
 
 
 def after(records, before, found, summary=FULL):
@@ -54,14 +54,14 @@ def test_a_subset_clears_the_files_that_it_read_and_is_no_pass(records):
     assert after(records, BY_LEVEL, found) == ([BY_LEVEL[1]], {})
 
 
-@pytest.mark.parametrize("outcome", [{"errors": ("timeout",)}, {"is_removed": True}])
+@pytest.mark.parametrize("outcome", [{"errors": (CheckError("timeout"),)}, {"is_removed": True}])
 def test_an_unfinished_check_clears_nothing(records, outcome):
     found = result(Level.ROWS, rows=SimpleNamespace(findings=0), **outcome)
     assert after(records, [*BY_LEVEL, ROWS], found) == ([*BY_LEVEL, ROWS], {})
 
 
 def test_corrupt_files_replace_the_earlier_findings_about_files(records):
-    found = result(corrupt=(corrupt("b"),), damages=("b",), rows=SimpleNamespace(findings=0))
+    found = result(to_record=(corrupt("b"),), damages=("b",), rows=SimpleNamespace(findings=0))
     assert after(records, [corrupt("a"), ROWS], found) == ([corrupt("b"), ROWS], {})
 
 
@@ -119,7 +119,8 @@ def test_a_comparison_with_a_log_is_recorded_under_the_later_backup(
         is_undecided=False,
         record=None,
     )
-    record_comparisons(records, Catalog.of("", [known]), result(log_comparisons=(compared,)))
+    found = result(log=LogResult(comparisons=(compared,)))
+    record_comparisons(records, Catalog.of("", [known]), found)
     left = [each for own in records.all_findings().values() for each in own]
     assert [(each.kind, each.message) for each in left] == [
         (LOG.kind, read_back(e)) for e in expected

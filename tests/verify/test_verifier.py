@@ -98,7 +98,7 @@ def test_each_level_finds_the_corruption_that_it_checks_for(level: Level, reposi
     assert found.status == "damaged"
     expected = {first.name, second.name}
     assert "stray.sst" not in {damage.file for damage in found.damages}
-    assert any("stray.sst" in notice for notice in found.notices)
+    assert any("stray.sst" in note for note in found.notes)
     assert {damage.file for damage in found.damages} >= expected
     assert (third.name in {damage.file for damage in found.damages}) == (level != Level.SIZE)
     assert len(set(found.damages)) == len(found.damages)
@@ -187,8 +187,8 @@ def test_a_file_that_cannot_be_read_is_an_error(repository: Path) -> None:
     path.unlink()
     path.symlink_to(path.name)
     found = verify(repository, level=Level.SHA256)
-    assert [error.split(": ")[0] for error in found.errors] == ["storage"]
-    assert path.name in found.errors[0]
+    assert [error.message.split(": ")[0] for error in found.errors] == ["storage"]
+    assert path.name in found.errors[0].message
 
 
 def test_locks_that_the_backup_resolved_are_not_differences(tmp_path: Path) -> None:
@@ -273,7 +273,7 @@ def test_damage_in_the_store_is_an_error(
     flip_bytes(largest, largest.stat().st_size // 3, 64)
     found = verify(repository, level=Level.SIZE, against=against(sample_store.path))
     assert found.status == "failed"
-    assert all(error.startswith("corruption: ") for error in found.errors)
+    assert all(error.message.startswith("corruption: ") for error in found.errors)
 
 
 def test_versioned_rawkv_data_is_checked_against_its_format(tmp_path: Path) -> None:
@@ -321,4 +321,4 @@ def test_a_job_that_loses_two_workers_is_an_error(repository, one_process, monke
     monkeypatch.setattr(WorkerPool, "wait", lambda pool, _: [JobLost(0, pool._queue.pop(), "gone")])
     found = verify(repository)
     assert (found.status, found.damages) == ("failed", ())
-    assert "the worker process died: gone" in found.errors[0]
+    assert "the worker process died: gone" in found.errors[0].message

@@ -17,7 +17,7 @@ from bkctl.commands.options.topology import AGAINST_CLUSTER
 from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
-from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
+from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.commands.verify.options import VerifyOptions
 from bkctl.commands.verify.stores import ComparedStores, compared_stores
@@ -166,7 +166,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
         with open_verifier(log_backup.spec()) as verifier:
             found = verifier.verify_log(repository=repository)
         # The range of a damaged log ends at the damage, and not at its checkpoint.
-        times = None if found.damages else found.log_range
+        times = None if found.damages else found.log.times
         if warning := times and times.stall_warning(time.time()):
             log.warning("log_stalled", warning)
         return found
@@ -273,7 +273,8 @@ class _Run:
                 )
                 if is_named and bases is None and name in known:
                     found = self._noting_bases(found, chains, known[name], wanted)
-                found = _with_place(self._with_tables(found, spec), hosts)
+                self._load_table_names(found, spec)
+                found = _with_place(found, hosts)
                 has_key = self._cipher is not None
                 without_hmac = (
                     unauthenticated_in(chains.ancestry(known.get(name))) if has_key else []
@@ -302,7 +303,7 @@ class _Run:
     def _noting_bases(
         self, found: Verification, chains: Chains, backup: BackupSummary, read: set[str]
     ) -> Verification:
-        """Return the result `found`, with a notice if base backups of `backup` were not verified.
+        """Return the result `found`, with a note if base backups of `backup` were not verified.
 
         `read` has the names of the backups that this run verifies.
         """
@@ -314,11 +315,11 @@ class _Run:
                 message = f"an earlier check found that its base backup {each.name} is corrupt"
                 advice = "replace it with a copy, or take a new full backup"
                 log.warning("damaged_backup", f"{found.name}: {message}; {advice}", name=each.name)
-        notice = (
+        note = (
             f"the files of its base backups were not read ({format_names([e.name for e in unread])}"
             "); name them too, or verify latest"
         )
-        return structs.replace(found, notices=(*found.notices, notice))
+        return found.adding(notes=[note])
 
     def verify_logs(
         self,
@@ -343,7 +344,8 @@ class _Run:
         for name in names:
             found = self._attempt(verifier, name, check, is_alone=is_alone)
             verifier.record(found, spec_within(spec, name))
-            self.add(_with_place(self._with_tables(found, spec), verifier.workers.hosts))
+            self._load_table_names(found, spec)
+            self.add(_with_place(found, verifier.workers.hosts))
 
     def _attempt(
         self,
@@ -354,7 +356,7 @@ class _Run:
         is_alone: bool,
     ) -> Verification:
         """Return the result of `check`, unless a failure comes from a concurrent deletion."""
-        from bkctl.verify.result import failed_verification, removed_verification
+        from bkctl.verify.result import Verification, failed_verification
 
         level = self._options.level
         try:
@@ -367,7 +369,7 @@ class _Run:
                 raise
             found = failed_verification(name, level, e)
         if (found.damages or found.errors) and verifier.was_removed(name):
-            return removed_verification(name, level)
+            return Verification(name, level, is_removed=True)
         return found
 
     def comparer(
@@ -414,12 +416,14 @@ class _Run:
 
     def finish(self, *, is_list: bool) -> None:
         """Record the outcome, print the JSON output, and exit with the code of the worst result."""
+        from bkctl.verify.result import exit_code
+
         document = self._documents if is_list else self._documents[0]
         name = str(self._documents[0]["name"]) if len(self._documents) == 1 else ""
         _record_outcome(self._found, document, name)
         if self._options.output.json:
             print_json(document)
-        if code := _exit_code(self._found, every=self._options.every):
+        if code := exit_code(self._found, allows_removed=self._options.every):
             raise typer.Exit(code)
 
     def _listener(self) -> Listener:
@@ -432,7 +436,7 @@ class _Run:
     def _with_rows(
         self, found: Verification, spec: StorageSpec, workers: VerifyWorkers
     ) -> Verification:
-        if self._options.level is not Level.ROWS or found.level is Level.SHA256 or found.log_range:
+        if self._options.level is not Level.ROWS or found.level is Level.SHA256 or found.log.times:
             return found
         from bkctl.commands.verify.rows import with_row_check
 
@@ -443,23 +447,18 @@ class _Run:
         seconds = round(found.seconds + time.monotonic() - started, 3)
         return structs.replace(found, seconds=seconds)
 
-    def _with_tables(self, found: Verification, spec: StorageSpec) -> Verification:
-        """Return the verification result `found`, with the tables that its damage affects.
-
-        The backup's table names are loaded only if the output needs them.
-        """
-        has_rows = found.damaged_keys or found.lost or found.uncertain
-        has_keys = found.status != "ok" or found.holes or found.uncovered
+    def _load_table_names(self, found: Verification, spec: StorageSpec) -> None:
+        """Load the backup's table names, if the output of the result `found` needs them."""
+        missing = found.missing
+        has_rows = found.damaged_keys or missing.lost or missing.uncertain
+        has_keys = found.status != "ok" or missing.holes or missing.uncovered
         if has_rows or (has_keys and not self._options.output.json):
             load_table_names(spec, found.name, self._cipher)
-        tables = tables_by_key()
-        names = {name for keys in found.damaged_keys.ranges for name in tables.of(keys)}
-        return structs.replace(found, damaged_tables=tuple(sorted(names)))
 
 
 def _noting_shortfalls(found: Verification, asked: Level | None) -> Verification:
     """Return `found` with warnings if it lacks the `asked` level, or a part of its comparison."""
-    reasons = list(found.not_checked)
+    reasons = []
     if found.level is Level.SHA256 and asked in (Level.DEEP, Level.ROWS):
         reasons.append("only its hashes were checked; to check its records, specify its key")
     if (compared := found.differences) is not None:
@@ -472,14 +471,14 @@ def _noting_shortfalls(found: Verification, asked: Level | None) -> Verification
             reasons.append(f"its base backups were not compared with the store: {compared.alone}")
     if found.replicas is not None and found.replicas.gaps:
         reasons.append(found.replicas.gaps)
-    return structs.replace(found, not_checked=tuple(reasons))
+    return found.adding(not_checked=reasons)
 
 
 def _with_place(found: Verification, hosts: BackupHosts | None) -> Verification:
     """Return the result `found` with the machines that read the files, if `hosts` is set."""
     if hosts is None:
         return found
-    if found.log_range is not None and found.checked_bytes:
+    if found.log.times is not None and found.checked_bytes:
         hosts.note_local_work(_LOG_IS_LOCAL)
     return structs.replace(found, read_on=hosts.take_place())
 
@@ -541,7 +540,7 @@ def _record_outcome(found: list[Verification], document: object, name: str) -> N
         )
     if any(each.status == "damaged" for each in found):
         log.info("notice", _DAMAGE_HINT)
-    compared = [comparison for each in found for comparison in each.log_comparisons]
+    compared = [comparison for each in found for comparison in each.log.comparisons]
     tasks.record_result(
         document,
         name=name,
@@ -564,13 +563,3 @@ def _subset(text: str, level: Level, *, is_against: bool) -> Subset:
         reason = "--against compares all keys" if is_against else "--level size reads no file"
         raise UsageError(f"{reason}, so --subset does not apply; remove --subset")
     return subset
-
-
-def _exit_code(found: list[Verification], *, every: bool) -> int:
-    """Return the exit code. With --all (`every`), a backup that no longer exists is not missed."""
-    states = {each.status for each in found if not each.is_unreadable}
-    if states & {"damaged", "inconsistent", "differs"}:
-        return 5
-    if "failed" in states or ("removed" in states and not every):
-        return 1
-    return 2 if any(each.is_unreadable for each in found) else 0

@@ -42,11 +42,11 @@ def with_comparisons(
     Return its verification result `found`, with the differences added. An empty `names` selects the
     newest backups within the log's time range, and None selects all such backups.
     """
-    if (log_range := found.log_range) is None:
+    if (log_range := found.log.times) is None:
         return found  # The damage has been reported.
-    if found.lacks_log_key:  # The signs are all that checks the time after the newest backup.
-        reasons, extent = found.not_checked, Extent.INCOMPLETE
-        found = replace(found, not_checked=(), not_compared=reasons, extent=extent)
+    if found.log.lacks_key:  # The signs are all that checks the time after the newest backup.
+        found = found.with_log(not_compared=found.not_checked, extent=Extent.INCOMPLETE)
+        found = replace(found, not_checked=())
     started_at = time.monotonic()
     try:
         comparer = LogComparer(request, workers, found)
@@ -60,9 +60,9 @@ def with_comparisons(
             comparer.with_stores(against, names[-1] if names else None, replicas)
     comparer.warn()
     compared, seconds = comparer.found, round(found.seconds + time.monotonic() - started_at, 3)
-    is_unproven = compared.status in ("differs", "damaged") or compared.extent is Extent.INCOMPLETE
-    if found.status == "ok" and is_unproven:
-        # The first notice describes the log's range, all of which had seemed restorable.
+    is_wrong = compared.status in ("differs", "damaged")
+    if found.status == "ok" and (is_wrong or compared.log.extent is Extent.INCOMPLETE):
+        # The first note describes the log's range, all of which had seemed restorable.
         times = f"br log backup from {log_range.describe()}"
-        compared = replace(compared, notices=(times, *compared.notices[1:]))
+        compared = replace(compared, notes=(times, *compared.notes[1:]))
     return replace(compared, seconds=seconds)

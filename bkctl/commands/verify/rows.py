@@ -53,7 +53,7 @@ def with_row_check(
             report = check_chain(spec, reader, context, jobs, work_dir)
             current_verdict().admit(reader.imports(ALL_KEYS))
     except (CorruptionError, StorageError, UsageError) as e:
-        return replace(found, errors=(f"cannot check the rows: {e}",))
+        return found.adding(errors=[f"cannot check the rows: {e}"])
     if report.shortfall:
-        found = replace(found, level=level, not_checked=(*found.not_checked, report.shortfall))
-    return replace(found, rows=report, errors=report.errors)
+        found = replace(found, level=level).adding(not_checked=[report.shortfall])
+    return replace(found, rows=report).adding(errors=report.errors)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from msgspec.structs import asdict
+
 from bkctl.codec.size import format_size
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.log_comparisons import (
@@ -30,27 +32,56 @@ _MAX_SHOWN = 50
 
 
 def verification_document(found: Verification) -> dict[str, object]:
-    """Return a verification's result as JSON, naming the affected rows if schemas are known."""
-    ranges: dict[str, object] = {
+    """Return the JSON object of `verify --json`, naming the affected rows if schemas are known."""
+    document: dict[str, object] = {
+        "name": found.name,
+        "level": found.level.value,
+        "status": found.status,
+        "files": found.files,
+        "checked_bytes": found.checked_bytes,
+        "damages": [asdict(each) for each in found.damages],
+        "seconds": found.seconds,
+    }
+    part, missing = found.part_read, found.missing
+    if (times := found.log.times) is not None:
+        document |= {"start_ts": times.start_ts, "end_ts": times.end_ts}
+    unless_empty: dict[str, object] = {
+        "damaged_tables": _damaged_tables(found),
+        "subset": part and {"part": part.part, "files": part.files},
+        "notices": list(found.notes),
+        "not_checked": list(found.not_checked),
+        "not_compared": list(found.log.not_compared),
+        "holes": list(missing.holes),
+        "uncovered": [
+            {"start_key": keys.start_key.hex().upper(), "end_key": keys.end_key.hex().upper()}
+            for keys in missing.uncovered.ranges
+        ],
+        "errors": [each.message for each in found.errors],
+        "differences": None if found.differences is None else found.differences.to_json_dict(),
         "damaged_ranges": list(map(known_tables().document, found.damaged_keys.ranges)),
-        "lost": range_documents(found.lost),
-        "uncertain": range_documents(found.uncertain),
-        "log_comparisons": list(map(comparison_document, found.log_comparisons)),
+        "lost": range_documents(missing.lost),
+        "uncertain": range_documents(missing.uncertain),
+        "log_comparisons": list(map(comparison_document, found.log.comparisons)),
         "row_check": found.rows and row_check_document(found.rows),
         "replicas": found.replicas and replicas_document(found.replicas),
     }
-    document = found.to_json_dict() | read_place_fields(found.read_on)
-    return document | {name: each for name, each in ranges.items() if each}
+    document |= {name: each for name, each in unless_empty.items() if each}
+    return document | read_place_fields(found.read_on)
+
+
+def _damaged_tables(found: Verification) -> list[str]:
+    tables = known_tables()
+    return sorted({name for keys in found.damaged_keys.ranges for name in tables.of(keys)})
 
 
 def failures(found: Verification) -> Iterator[Failure]:
     """Yield the findings and errors of a verification, for hooks and metrics."""
     yield from (Failure("corruption", f"{found.name}: {damage}") for damage in found.damages)
-    yield from (Failure("other", f"{found.name}: {error}") for error in found.errors)
+    yield from (Failure("other", f"{found.name}: {error.message}") for error in found.errors)
     if found.rows is not None and found.rows.findings:
         findings = format_count(found.rows.findings, "finding")
         yield Failure("other", f"{found.name}: {findings} in rows, indexes or ID counters")
-    yield from comparison_failures(found.name, found.log_comparisons)
+    yield from comparison_failures(found.name, found.log.comparisons)
     if found.replicas is not None:
         yield from replica_failures(found.replicas)
     if found.status == "differs" and found.differences is not None and found.differences.total:
@@ -66,7 +97,7 @@ def finding_counts(found: Verification) -> Iterator[tuple[str, int]]:
         yield "store", found.differences.total
     if found.replicas is not None:
         yield "replicas", len(found.replicas.differences)
-    yield from (("log", each.differing_keys) for each in found.log_comparisons)
+    yield from (("log", each.differing_keys) for each in found.log.comparisons)
     yield from row_finding_counts(found.rows)
 
 
@@ -80,7 +111,7 @@ def print_verification(page: Page, found: Verification) -> None:
     _print_differences(page, found)
     for line in () if found.replicas is None else replica_lines(found.replicas):
         page.line(f"  {line}")
-    for line in comparison_lines(found.log_comparisons):
+    for line in comparison_lines(found.log.comparisons):
         page.line(f"  {line}")
     for line in () if found.rows is None else row_check_lines(found.rows):
         page.line(f"  {line}")
@@ -97,14 +128,14 @@ def _print_verdict(page: Page, found: Verification) -> None:
     }[found.status]
     if found.status == "differs" and not (found.differences and found.differences.total):
         verdict = "valid, but the stores' replicas differ"
-    if found.status == "differs" and found.log_comparisons:
+    if found.status == "differs" and found.log.comparisons:
         verdict = "the files are valid, but a point-in-time restore would be wrong"
     if found.status == "ok" and found.not_checked:
         verdict = "valid as far as it was checked"
-    if found.status == "ok" and found.not_compared:
-        extent = "compared only in part" if found.log_comparisons else "not compared"
+    if found.status == "ok" and found.log.not_compared:
+        extent = "compared only in part" if found.log.comparisons else "not compared"
         verdict = f"the files are valid, but the log was {extent}"
-    if found.lost or found.uncertain:
+    if found.missing.lost or found.missing.uncertain:
         verdict += "; the backup is partial"
     read = f", {format_size(found.checked_bytes)} read" if found.checked_bytes else ""
     if (part := found.part_read) is not None:
@@ -118,23 +149,23 @@ def _print_verdict(page: Page, found: Verification) -> None:
 def _print_damage(page: Page, found: Verification) -> None:
     for damage in page.limited(found.damages, _MAX_SHOWN):
         page.line(f"  {name_keys(str(damage))}")
-    for table in page.limited(found.damaged_tables, _MAX_SHOWN):
+    for table in page.limited(_damaged_tables(found), _MAX_SHOWN):
         page.line(f"  affected table: {private(table)}")
     for line in row_lines(found.damaged_keys.ranges, known_tables()):
         page.line(f"  in a damaged file's key range: {line}")
-    for line in damage_lines(found.lost, found.uncertain):
+    for line in damage_lines(found.missing.lost, found.missing.uncertain):
         page.line(f"  {line}")
 
 
 def _print_remarks(page: Page, found: Verification) -> None:
     for error in page.limited(found.errors, _MAX_SHOWN):
-        page.line(f"  error: {name_keys(str(error))}")
-    for notice in found.notices:
-        page.line(f"  notice: {notice}")
-    for hole in found.holes if found.status != "damaged" else ():
+        page.line(f"  error: {name_keys(error.message)}")
+    for note in found.notes:
+        page.line(f"  notice: {note}")
+    for hole in found.missing.holes if found.status != "damaged" else ():
         page.line(f"  gap: {name_keys(str(hole))}")
-    if found.uncovered:
-        keys = name_keys(str(found.uncovered))
+    if found.missing.uncovered:
+        keys = name_keys(str(found.missing.uncovered))
         page.line(f"  the backup never covered keys {keys}")
 
 
