@@ -1,4 +1,4 @@
-"""Test which of --topology and --db applies if they are set in different places."""
+"""Test which of --topology, --db and --storage is read if they are set in different places."""
 
 from __future__ import annotations
 
@@ -37,3 +37,33 @@ def test_options_from_the_same_place_conflict(tmp_path):
 def test_a_region_map_file_needs_no_configured_topology(tmp_path):
     typed = tmp_path / "map.json"
     assert str(typed) in run(tmp_path, "ranges", ["topology"], "--region-map", typed)
+
+
+@pytest.mark.parametrize(
+    ("configured", "typed", "read"),
+    [
+        (["db", "topology"], "storage", "typed-storage"),
+        (["storage"], "db", "typed-db"),
+        (["storage"], "topology", "typed-topology"),
+        (["storage", "db"], None, "no-storage"),
+        (["storage", "topology"], None, "no-storage"),
+        (["db"], None, "no-db"),
+        (["topology"], None, "no-topology"),
+    ],
+)
+def test_the_source_of_an_export(tmp_path, configured, typed, read):
+    (tmp_path / "no-storage").mkdir()
+    (tmp_path / "typed-storage").mkdir()
+    arguments = [f"--{typed}", tmp_path / f"typed-{typed}"] if typed else []
+    assert str(tmp_path / read) in run(tmp_path, "export", configured, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("configured", "refused", "source"),
+    [(["storage"], ["--fill-from", "old"], "stores"), ([], ["--storage", "a", "--raw"], "backups")],
+)
+def test_only_a_typed_storage_makes_a_topology_export_a_backup(
+    tmp_path, configured, refused, source
+):
+    told = run(tmp_path, "export", configured, "--topology", tmp_path / "typed", *refused)
+    assert f"does not apply to an export from {source}" in told

@@ -11,24 +11,17 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.export.accounts import export_accounts, only_accounts
-from bkctl.commands.export.options import ExportOptions, check_source_options, reads_stores
+from bkctl.commands.export.options import ExportOptions
 from bkctl.commands.export.schemas import read_schemas
-from bkctl.commands.export.sources import (
-    open_chain_contents,
-    open_store_contents,
-    stores_to_read,
-    with_running_cluster,
-)
-from bkctl.commands.framework.config_file import value_origin
+from bkctl.commands.export.source_choice import Source, select_source
+from bkctl.commands.export.sources import open_backup_contents, open_store_contents
 from bkctl.commands.framework.declare import notify, required
-from bkctl.commands.options.store import check_comparable
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.topology import pd_of_topology, remote_workers
+from bkctl.commands.options.topology import remote_workers
 from bkctl.commands.parsing.storage_url import for_readable_data, parse_storage_option
 from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.advice import advised_command
-from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
+from bkctl.commands.runtime.backup_hosts import reading_hosts
 from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.remedies import doctor_advice
@@ -58,7 +51,6 @@ if TYPE_CHECKING:
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
     from bkctl.remote.topology.backup_hosts import BackupHosts
-    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.source.workers import Executor
     from bkctl.storage.url import StorageSpec
 
@@ -117,38 +109,30 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
     from bkctl.export.sources.account_rows import needing_accounts
     from bkctl.storage.url import load_backend, open_storage
 
-    is_from_stores = reads_stores(ctx)
-    check_source_options(ctx, is_from_stores=is_from_stores)
-    remote = readers = None
-    if is_from_stores:
-        options, remote = _with_remote_stores(with_defaults(options, overridden_options(ctx)))
-    else:
-        forget_stores(ctx)
-        readers = typed_cluster(ctx, options.hosts, options.jobs, options.access.work_dir)
-        if value_origin(ctx, "pd"):  # A configured cluster may be the one that was lost.
-            options = replace(options, pd=None)
+    source, options = select_source(ctx, options)
     folder, name = split_destination(request.to)
     load_backend(folder)
     with (
-        export_workers(request.jobs)
-        if remote is None
-        else remote_workers(remote, folder, ["pyarrow"]) as executor,
-        _reading_hosts(options, readers, folder) as hosts,
+        remote_workers(source.cluster, folder, ["pyarrow"])
+        if source.is_stores and source.cluster is not None
+        else export_workers(request.jobs) as executor,
+        _reading_hosts(options, source, folder) as hosts,
         stop_on_signal() as stop,
         open_storage(folder) as storage,
-        nullcontext() if is_from_stores else naming_other_backup(ctx, options),
+        nullcontext() if source.is_stores else naming_other_backup(ctx, options),
         needing_accounts() if options.accounts else nullcontext(),
     ):
         destination = Destination(storage, name)
         borrowed = read_schemas(
             options.schemas, request, options.access, options.encryption, destination, stop.is_asked
         )
-        request = replace(request, borrowed=borrowed, is_now=is_from_stores and options.at is None)
+        is_now = source.is_stores and options.at is None
+        request = replace(request, borrowed=borrowed, is_now=is_now)
         opened_at = time.monotonic()
         with (
-            _open_stores(options, request, remote, destination, executor, stop)
-            if is_from_stores
-            else open_chain_contents(options, request, destination, stop)
+            open_store_contents(options, request, source.cluster, destination, executor, stop)
+            if source.is_stores
+            else open_backup_contents(options, request, destination, stop)
         ) as contents:
             if options.accounts:
                 export_accounts(options, request, contents, destination, executor, stop)
@@ -167,54 +151,17 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
         raise typer.Exit(code)
 
 
-def _with_remote_stores(options: ExportOptions) -> tuple[ExportOptions, RemoteCluster | None]:
-    """Return the options, and the cluster of --topology or None if the stores are local.
-
-    With --topology, the returned options have the cluster's PD addresses and TLS files.
-    """
-    db, store_id = options.db or options.names, options.backups.store_id
-    remote = options.hosts.stores(
-        options.access, options.pd, options.tls, options.jobs, db=db, store_id=store_id
-    )
-    if remote is None:
-        return options, None
-    pd, tls = pd_of_topology(remote, options.pd, options.tls)
-    return replace(options, pd=pd, tls=tls), remote
-
-
 def _reading_hosts(
-    options: ExportOptions, cluster: RemoteCluster | None, folder: StorageSpec
+    options: ExportOptions, source: Source, folder: StorageSpec
 ) -> contextlib.AbstractContextManager[BackupHosts | None]:
     """Return a context manager for the cluster's hosts, which export a backup to `folder`.
 
-    It yields None without a cluster, in a dry run, and for the few rows of accounts.
+    It yields None for stores, without a cluster, in a dry run, and for the few rows of accounts.
     """
-
-    if cluster is None or options.dry_run or options.accounts:
+    if source.is_stores or source.cluster is None or options.dry_run or options.accounts:
         return contextlib.nullcontext()
-    source = parse_storage_option(required("--storage", options.backups.storage))
-    return reading_hosts(cluster, source, folder, ["pyarrow"], options.access.priority)
-
-
-def _open_stores(
-    options: ExportOptions,
-    request: ExportRequest,
-    remote: RemoteCluster | None,
-    destination: Destination,
-    executor: Executor,
-    stop: Stop,
-) -> contextlib.AbstractContextManager[Contents]:
-    paths = [*(options.db or ()), *(options.names or ())] if remote is None else remote.paths
-    store_id = options.backups.store_id
-    stores = stores_to_read(
-        request, paths, options.at, options.access, options.raw, store_id, destination
-    )
-    if options.compare_replicas:
-        check_comparable((stores.source, *stores.others))
-        stores = replace(stores, compares_replicas=True)
-    tls = options.tls.make() if options.pd else None
-    stores = options.access.proving(with_running_cluster(stores, options.pd, tls))
-    return open_store_contents(stores, request, executor, stop.is_asked)
+    backups = parse_storage_option(required("--storage", options.backups.storage))
+    return reading_hosts(source.cluster, backups, folder, ["pyarrow"], options.access.priority)
 
 
 def _write(

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.framework.command_line import Printed, mask_logins
-from bkctl.commands.framework.config_file import is_typed, value_origin
 from bkctl.commands.framework.declare import (
     AllowGaps,
     DryRun,
@@ -43,14 +42,6 @@ from bkctl.errors import UsageError, missing_library
 
 if TYPE_CHECKING:
     from bkctl.export.model.request import ExportRequest
-
-_BACKUP_ONLY_OPTIONS = frozenset({"crypter_method", "crypter_key", "crypter_key_file"})
-_CHAIN_OPTIONS = frozenset({*LogOptions.__struct_fields__, "fill_from", "before_drop"})
-_STORE_ONLY_OPTIONS = frozenset(
-    {"raw", "cf", "api_version", "allow_minority", "raft_log", "raft_dir", "wal_dir", "recovery"}
-    | {"master_key", "data_key", "pd", "compare_replicas"}
-)
-"""The options that apply only to exports from backups, and only to exports from stores."""
 
 
 class ExportFormat(StrEnum):
@@ -310,41 +301,3 @@ class ExportOptions(OptionGroup, frozen=True):
         from bkctl.tidb.accounts.patterns import AccountPatterns
 
         return for_accounts(request, AccountPatterns.parse(self.accounts))
-
-
-def reads_stores(ctx: typer.Context) -> bool:
-    """Return True to export from TiKV stores (--db or --topology), or False for a backup.
-
-    If both are set, the option on the command line overrides the configured one. If
-    --topology and --storage are both on the command line, the cluster's hosts read the backup.
-    """
-    store_options = [name for name in ("db", "topology") if ctx.params.get(name)]
-    if not store_options or ctx.params.get("storage") is None:
-        return bool(store_options)
-    typed = [name for name in store_options if not value_origin(ctx, name)]
-    if value_origin(ctx, "storage"):
-        return bool(typed)
-    if "db" in typed:
-        raise UsageError(
-            "--db and --storage cannot be used together; export from either stores or a backup"
-        )
-    return False
-
-
-def check_source_options(ctx: typer.Context, *, is_from_stores: bool) -> None:
-    """Raise UsageError for a command-line option that does not apply to the export's source.
-
-    `is_from_stores` is true for an export from TiKV stores (--db), and false for an export from a
-    backup.
-    """
-    unread = _BACKUP_ONLY_OPTIONS | _CHAIN_OPTIONS if is_from_stores else _STORE_ONLY_OPTIONS
-    if ctx.params.get("schemas_from") is not None:  # That source can be encrypted too.
-        unread -= _BACKUP_ONLY_OPTIONS | {"master_key", "data_key"}
-    if ctx.params.get("log_url") is not None or ctx.params.get("before_drop"):
-        unread -= {"pd"}
-    for parameter in ctx.command.params:
-        if parameter.name in unread and is_typed(ctx, parameter.name):
-            source_kind = "stores (--db)" if is_from_stores else "backups (--storage)"
-            raise UsageError(
-                f"{parameter.opts[0]} does not apply to an export from {source_kind}; remove it"
-            )

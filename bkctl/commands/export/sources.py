@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,13 +12,13 @@ from msgspec import structs
 
 from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework.declare import notify
-from bkctl.commands.options.fill import check_without_log, filled, locate_older
+from bkctl.commands.options.fill import filled, locate_older
+from bkctl.commands.options.store import check_comparable
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.restore.before_drop import before_drop
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.verdict import current_gate
-from bkctl.errors import CancelledError, UsageError
-from bkctl.user_data import private
+from bkctl.errors import CancelledError
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from bkctl.export.output.destination import Destination
     from bkctl.export.sources.source import Contents
     from bkctl.pitr.replay.backup import ReplayedBackup
+    from bkctl.pitr.replay.fill import Filled
+    from bkctl.remote.topology.executor import RemoteCluster
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.security import Tls
     from bkctl.source.model.request import SourceRequest
@@ -36,147 +38,133 @@ if TYPE_CHECKING:
 
 
 @contextlib.contextmanager
-def open_chain_contents(
+def open_backup_contents(
     options: ExportOptions, request: ExportRequest, destination: Destination, stop: Stop
 ) -> Iterator[Contents]:
-    """Open the backup to export, with the backups it depends on, and apply --log or --fill-from.
+    """Open the backup to export, with the backups that it depends on.
 
-    The user selects the backup by name or with --at. If neither is given and --resume is set, it is
-    the backup that the interrupted export was reading.
+    NAME or --at selects it, and --resume and --before-drop complete that choice. --log and
+    --fill-from then replace it with a temporary backup, which builds on it.
     """
     from bkctl.export.sources.from_chain import chain_contents
     from bkctl.repository.read.chain_reader import BackupChoice
 
-    backups, log_backup, fill_from = options.backups, options.log_backup, options.fill_from
-    names, at, tls = options.names, options.at, options.tls.make() if options.pd else None
-    if names and len(names) > 1:
-        raise UsageError(
-            f"unexpected argument {private(ascii(names[1]))}: export reads one backup at a time; "
-            "specify one NAME"
-        )
-    name = names[0] if names else None
-    if name is not None and at is not None and log_backup.log_url is None:
-        raise UsageError("NAME and --at cannot be used together; specify only one")
-    if backups.storage is None:
-        raise UsageError(
-            "no source to export: specify --storage (such as local:///backups) or --db (such as "
-            "/var/lib/tikv)"
-        )
-    check_without_log(fill_from, log_backup.log_url)
-    cipher, gate = options.encryption.cipher(), current_gate()
+    backups, log_backup, cipher = options.backups, options.log_backup, options.encryption.cipher()
+    pd, tls = options.pd, options.tls.make() if options.pd else None
     spec = backups.spec(cipher, skips_damaged=request.skips_damaged)
-
+    name = options.names[0] if options.names else None
+    backup = BackupChoice(spec, name, options.at, backups.store_id, cipher, current_gate())
+    if request.resume:
+        backup = _as_interrupted(backup, options, destination)
     if options.before_drop:
-        choice = BackupChoice(spec, name, at, backups.store_id, cipher, gate)
-        name, at = _before_drop(options, request, destination, choice, tls)
+        backup = before_drop(backup, request.tables, log_backup, pd, tls, resumes=request.resume)
+    with contextlib.ExitStack() as stack:
+        if log_backup.log_url is not None:
+            replay = _replaying(backup, options, request, destination, tls, stop)
+            backup = _in_place_of(backup, stack.enter_context(replay))
+        elif options.fill_from is not None:
+            fill = _filling(backup, options.fill_from, request, stop)
+            backup = _in_place_of(backup, stack.enter_context(fill))
+        yield stack.enter_context(chain_contents(backup, request, stop.is_asked))
+
+
+def _as_interrupted(
+    backup: BackupChoice, options: ExportOptions, destination: Destination
+) -> BackupChoice:
+    """Return `backup` with the interrupted export's name and time, where the user gave none."""
+    from bkctl.pitr.replay.fill import NAME_PREFIX
+
+    saved = destination.saved_settings()
+    chain, end_ts = saved.get("backups"), saved.get("end_ts")
+    names = [str(each) for each in chain] if isinstance(chain, list) else []
+    has_log = options.log_backup.log_url is not None
+    if names and (has_log or (options.fill_from is not None and names[-1].startswith(NAME_PREFIX))):
+        names.pop()  # That is the temporary backup.
+    if names and backup.name is None and (has_log or backup.at is None):
+        backup = structs.replace(backup, name=names[-1])
+    if has_log and backup.at is None and isinstance(end_ts, int):
+        backup = structs.replace(backup, at=end_ts)
+    return backup
+
+
+def _in_place_of(backup: BackupChoice, temporary: ReplayedBackup | Filled) -> BackupChoice:
+    return structs.replace(backup, storage=temporary.storage, name=temporary.name, at=None)
+
+
+def _replaying(
+    backup: BackupChoice,
+    options: ExportOptions,
+    request: ExportRequest,
+    destination: Destination,
+    tls: Tls | None,
+    stop: Stop,
+) -> contextlib.AbstractContextManager[ReplayedBackup]:
+    """Apply --log to `backup`, but refuse whatever can be refused before that long work."""
+    from bkctl.export.output.check_destination import check_apart_from_log
+    from bkctl.export.sources.from_chain import chain_contents
+    from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
 
     def check(preview: ReplayedBackup) -> None:
         # A salvage would read the entire base backup once more.
         strict = structs.replace(request, skips_damaged=False)
-        with chain_contents(
-            preview.storage,
-            preview.name,
-            None,
-            strict,
-            store_id=backups.store_id,
-            cipher=cipher,
-            gate=gate,
-        ) as contents:
+        with chain_contents(_in_place_of(backup, preview), strict) as contents:
             if not options.dry_run:
                 settings = {**request.settings(), **contents.settings}
                 destination.check_preview(settings, resumes=request.resume)
 
-    with contextlib.ExitStack() as stack:
-        if log_backup.log_url is not None:
-            from bkctl.export.output.check_destination import check_apart_from_log
-            from bkctl.pitr.replay.backup import Indexes, ReplayRequest, select_keys
-
-            check_apart_from_log(request.to, log_backup.spec())
-            destination.is_started(resumes=request.resume)  # A refusal must not wait for a replay.
-            if request.resume:
-                name, at = _resumed_point(destination, name, at)
-            select = select_keys(request.tables)
-            backup = BackupChoice(spec, name, at, backups.store_id, cipher, gate)
-            wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir, preview=check)
-            wanted = structs.replace(wanted, check=partial(_check_stop, stop), jobs=request.jobs)
-            replay = stack.enter_context(
-                replayed(
-                    log_backup,
-                    wanted,
-                    skips_damaged=request.skips_damaged,
-                    pd=options.pd,
-                    tls=tls,
-                    progress=options.progress.value,
-                )
-            )
-            spec, name, at = replay.storage, replay.name, None
-        elif request.resume and name is None and at is None:
-            name = destination.unfinished_export_source()
-        if fill_from is not None:
-            from bkctl.pitr.replay.backup import select_keys
-            from bkctl.pitr.replay.fill import NAME_PREFIX, FillRequest
-
-            if request.resume and name is not None and name.startswith(NAME_PREFIX):
-                name, _ = _resumed_point(destination, None, None)
-            older = locate_older(fill_from, spec)
-            fill = FillRequest(
-                BackupChoice(spec, name, at, backups.store_id, cipher, gate),
-                *older,
-                select_keys(request.tables),
-                request.skips_damaged,
-                request.work_dir,
-                partial(_check_stop, stop),
-            )
-            result = stack.enter_context(filled(fill))
-            spec, name, at = result.storage, result.name, None
-        yield stack.enter_context(
-            chain_contents(
-                spec,
-                name,
-                at,
-                request,
-                store_id=backups.store_id,
-                cipher=cipher,
-                gate=gate,
-                is_cancelled=stop.is_asked,
-            )
-        )
+    check_apart_from_log(request.to, options.log_backup.spec())
+    destination.is_started(resumes=request.resume)
+    select = select_keys(request.tables)
+    wanted = ReplayRequest(backup, select, Indexes.IGNORE, request.work_dir, preview=check)
+    return replayed(
+        options.log_backup,
+        structs.replace(wanted, check=partial(_check_stop, stop), jobs=request.jobs),
+        skips_damaged=request.skips_damaged,
+        pd=options.pd,
+        tls=tls,
+        progress=options.progress.value,
+    )
 
 
-def _before_drop(
-    options: ExportOptions,
-    request: ExportRequest,
-    destination: Destination,
-    choice: BackupChoice,
-    tls: Tls | None,
-) -> tuple[str | None, int | None]:
-    """Return (backup name, TSO) for --before-drop; with --resume, the interrupted export's."""
-    log_backup, name, at = options.log_backup, choice.name, choice.at
-    if request.resume and log_backup.log_url is not None:
-        name, at = _resumed_point(destination, name, at)
-    elif request.resume and options.fill_from is not None:
-        name = _resumed_point(destination, name, None)[0]
-    elif request.resume:
-        name = name or destination.unfinished_export_source()
-    choice = structs.replace(choice, name=name, at=at)
-    found = before_drop(choice, request.tables, log_backup, options.pd, tls, resumes=request.resume)
-    return found.name, found.at
+def _filling(
+    backup: BackupChoice, fill_from: str, request: ExportRequest, stop: Stop
+) -> contextlib.AbstractContextManager[Filled]:
+    from bkctl.pitr.replay.backup import select_keys
+    from bkctl.pitr.replay.fill import FillRequest
 
-
-def _resumed_point(
-    destination: Destination, name: str | None, at: int | None
-) -> tuple[str | None, int | None]:
-    """Return (base backup name, TSO) to export; both default to the interrupted export's."""
-    saved = destination.saved_settings()
-    chain, end_ts = saved.get("backups"), saved.get("end_ts")
-    if name is None and isinstance(chain, list) and len(chain) > 1:
-        name = str(chain[-2])
-    return name, end_ts if at is None and isinstance(end_ts, int) else at
+    older, select = locate_older(fill_from, backup.storage), select_keys(request.tables)
+    skips, check = request.skips_damaged, partial(_check_stop, stop)
+    return filled(FillRequest(backup, *older, select, skips, request.work_dir, check))
 
 
 def _check_stop(stop: Stop) -> None:
     if stop.is_asked():
         raise CancelledError(stop.signum, "no rows were exported by this run")
+
+
+def open_store_contents(
+    options: ExportOptions,
+    request: ExportRequest,
+    cluster: RemoteCluster | None,
+    destination: Destination,
+    executor: Executor,
+    stop: Stop,
+) -> contextlib.AbstractContextManager[Contents]:
+    """Take snapshots of the stores of `cluster` or --db, and keep them until the block ends."""
+    from bkctl.export.sources.from_stores import store_contents
+    from bkctl.process.events import Listener
+    from bkctl.source.model.context import RunContext
+
+    # The shell turns a pattern after --db into further arguments.
+    paths = [*(options.db or ()), *(options.names or ())] if cluster is None else cluster.paths
+    access, store_id = options.access, options.backups.store_id
+    stores = stores_to_read(request, paths, options.at, access, options.raw, store_id, destination)
+    if options.compare_replicas:
+        check_comparable((stores.source, *stores.others))
+        stores = structs.replace(stores, compares_replicas=True)
+    tls = options.tls.make() if options.pd else None
+    stores = access.proving(_with_running_cluster(stores, options.pd, tls))
+    return store_contents(stores, request, RunContext(executor, Listener(), stop.is_asked, notify))
 
 
 def stores_to_read(
@@ -217,7 +205,7 @@ def stores_to_read(
     )
 
 
-def with_running_cluster(stores: SourceRequest, pd: str | None, tls: Tls | None) -> SourceRequest:
+def _with_running_cluster(stores: SourceRequest, pd: str | None, tls: Tls | None) -> SourceRequest:
     """Return the settings for reading stores, extended to use the PD of their cluster, if any.
 
     The cluster then resolves transaction locks, holds back GC during the export, and supplies the
@@ -243,17 +231,3 @@ def with_running_cluster(stores: SourceRequest, pd: str | None, tls: Tls | None)
         resolve_locks=True,
         wait_locks=Timeout(DEFAULT_LOCK_WAIT_SECONDS),
     )
-
-
-def open_store_contents(
-    stores: SourceRequest,
-    request: ExportRequest,
-    executor: Executor,
-    is_cancelled: Callable[[], bool],
-) -> contextlib.AbstractContextManager[Contents]:
-    """Take snapshots of the TiKV stores, and keep them for the export until the block ends."""
-    from bkctl.export.sources.from_stores import store_contents
-    from bkctl.process.events import Listener
-    from bkctl.source.model.context import RunContext
-
-    return store_contents(stores, request, RunContext(executor, Listener(), is_cancelled, notify))

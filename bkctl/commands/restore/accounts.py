@@ -141,15 +141,7 @@ class BackedUpAccounts(Struct, frozen=True):
         with (
             started_pool(1, run_range_job, account_rows.__name__) as pool,
             account_rows.needing_accounts(),
-            chain_contents(
-                backup.storage,
-                backup.name,
-                backup.at,
-                account_rows.for_accounts(reading, patterns),
-                store_id=backup.store_id,
-                cipher=backup.cipher,
-                gate=backup.gate,
-            ) as contents,
+            chain_contents(backup, account_rows.for_accounts(reading, patterns)) as contents,
         ):
             context = RunContext(LocalExecutor(pool, 1), Listener(), lambda: False, log.tell_once)
             selection = account_rows.read_accounts(

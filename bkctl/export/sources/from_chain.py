@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -21,7 +20,7 @@ from bkctl.export.sources.zone_samples import sample_zones
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_damage import chain_damage
-from bkctl.repository.read.chain_reader import ChainReader, open_chain
+from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging
 from bkctl.repository.read.gate import ReadGate
 from bkctl.repository.read.lost_keys import Loss, TablesByKey
@@ -34,9 +33,6 @@ from bkctl.tidb.tablecodec import SCHEMA_KEYS, TablePart, table_of
 from bkctl.user_data import private
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice, routine
-
-if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
 
 
 class ChainContents(Contents):
@@ -143,30 +139,18 @@ class ChainContents(Contents):
 
 @contextlib.contextmanager
 def chain_contents(
-    spec: StorageSpec,
-    name: str | None,
-    at: int | None,
-    request: ExportRequest,
-    *,
-    store_id: int | None = None,
-    cipher: Cipher | None = None,
-    gate: ReadGate | None = None,
-    is_cancelled: Callable[[], bool] = lambda: False,
+    backup: BackupChoice, request: ExportRequest, is_cancelled: Callable[[], bool] = lambda: False
 ) -> Iterator[ChainContents]:
-    """Open a backup chain in the repository `spec`, and yield it as the source of an export.
-
-    The backup name `name`, the timestamp `at` and `store_id` select the chain, as they do for
-    `open_chain`.
-    """
-    with open_storage(spec) as storage:
-        check_apart_from_backups(request.to, spec, storage)
-        reader = open_chain(storage, name, at, store_id=store_id, cipher=cipher)
+    """Open the chain of `backup`, and yield it as the source of an export."""
+    with open_storage(backup.storage) as storage:
+        check_apart_from_backups(request.to, backup.storage, storage)
+        reader = backup.open(storage)
         with (
             salvaging(reader, request.work_dir, is_cancelled)
             if request.skips_damaged
             else contextlib.nullcontext()
         ) as salvage:
-            yield ChainContents(spec, reader, request, gate or ReadGate(), salvage)
+            yield ChainContents(backup.storage, reader, request, backup.gate, salvage)
 
 
 def _without_tables(schemas: Schemas, excluded: KeySet) -> Schemas:

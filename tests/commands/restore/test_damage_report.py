@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from bkctl.errors import StorageError
+from bkctl.export.sources.from_chain import ChainContents
 from bkctl.tidb.tablecodec import hash_range, string_key, table_prefix
 from tests.restore.rows import rows_of
 from tests.support.commands.damaged_backups import Made, made
@@ -119,6 +121,22 @@ def test_only_tables_that_still_fit_are_filled(made: Made, tmp_path: Path) -> No
     exported = bkctl("export", *source, *target)
     assert exported.code == 8, exported.stderr
     assert "filled from backup old" in exported.document["damaged_rows"][0]
+    assert len(next((tmp_path / "csv").glob("shop.orders.*.csv")).read_text().splitlines()) == 11
+
+
+@pytest.mark.parametrize("lost_table", ["orders", "emptied"], ids=["filled", "nothing to fill"])
+def test_a_filled_export_is_resumed(made: Made, tmp_path: Path, monkeypatch, lost_table) -> None:
+    def fail(*arguments):
+        raise StorageError("the disk is full")
+
+    name, *storage = made.partial(tmp_path, made.rows(lost_table, 3, 6))
+    command = ("export", *storage, "--fill-from", made.repository / "old", "--to", tmp_path / "csv")
+    command += ("--filter", "shop.orders")
+    with monkeypatch.context() as patch:
+        patch.setattr(ChainContents, "run", fail)
+        assert bkctl(*command, name).code == 1
+    resumed = bkctl(*command, "--resume")
+    assert resumed.code == (8 if lost_table == "orders" else 0), resumed.stderr
     assert len(next((tmp_path / "csv").glob("shop.orders.*.csv")).read_text().splitlines()) == 11
 
 
