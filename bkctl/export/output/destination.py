@@ -68,14 +68,6 @@ class Destination:
         claim = self.backup_dir.read_claim() or b""
         return settings_in(claim) if parse_holder(claim).command == _COMMAND else {}
 
-    def unfinished_export_source(self) -> str | None:
-        """Return the name of the source backup of the unfinished export in this directory.
-
-        Return None if there is no unfinished export, or if its source is not a backup.
-        """
-        backups = self.saved_settings().get("backups")
-        return str(backups[-1]) if isinstance(backups, list) and backups else None
-
     @contextlib.contextmanager
     def taken(
         self, settings: Mapping[str, object], notify: Notify, *, resumes: bool
