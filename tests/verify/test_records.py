@@ -60,6 +60,15 @@ def test_an_unfinished_check_clears_nothing(records, outcome):
     assert after(records, [*BY_LEVEL, ROWS], found) == ([*BY_LEVEL, ROWS], {})
 
 
+def test_a_denied_file_is_recorded_until_a_check_reads_all_files(records):
+    errors = CheckError("timeout"), CheckError("denied", is_denied=True)
+    denied = OpenFinding(FindingKind.ACCESS, read_back("denied"), 99.0)
+    assert after(records, [], result(errors=errors)) == ([denied], {})
+    assert after(records, [], result(errors=errors[:1])) == ([denied], {})
+    record_backup(records, replace(FULL, findings=(denied,)), result())
+    assert records.findings(FULL.subject) == ()
+
+
 def test_corrupt_files_replace_the_earlier_findings_about_files(records):
     found = result(to_record=(corrupt("b"),), damages=("b",), rows=SimpleNamespace(findings=0))
     assert after(records, [corrupt("a"), ROWS], found) == ([corrupt("b"), ROWS], {})
