@@ -36,8 +36,8 @@ def staging(release, tmp_path_factory):
 def user(release, tmp_path_factory):
     """The control machine of production, with the key in its configuration file."""
     release.program("br")
-    if release.version < (8, 5, 8):
-        pytest.skip("the log gets the files of a restored table since 8.5.8")
+    if release.version < (8, 5, 6):
+        pytest.skip("br operator force-flush needs 8.5.6")
     settings = Settings(stores=3, defaults=True)
     with Cluster(tmp_path_factory.mktemp("prod"), release, settings) as cluster:
         workload.prepare(cluster)
@@ -102,6 +102,18 @@ def run_night(user):
     return truth
 
 
+def start_restored(cluster, output, truth):
+    """Start TiDB after a restore, run the one statement that is left to do, and check the rows."""
+    (warning,) = warnings_in(output)
+    assert warning.endswith(".sql: cluster_id row of mysql.tidb")
+    cluster.start()
+    with cluster.sql() as sql:
+        sql.run(re.search(r"UPDATE mysql\.tidb .*", output)[0])
+        assert sql.number("SELECT ROW_COUNT()") == 1
+        sql.assert_restored(truth)
+        workload.assert_accepts_new_rows(sql, "shop")
+
+
 def key_options(user):
     return "--crypter.method", "aes256-ctr", "--crypter.key-file", user.home / "backup.key"
 
@@ -117,11 +129,7 @@ def test_the_encrypted_schedule_beside_a_log(user, staging):
     assert [each.name[-4:] for each in backups_of(user)] == ["full", "incr"]
     for backup in backups_of(user):
         assert b"accounts" not in (backup / "backupmeta").read_bytes()
-    assert warnings_in(user.follow("Restore it into a test cluster", staging)) == []
-    staging.start()
-    with staging.sql() as sql:
-        sql.assert_restored(truth)
-        workload.assert_accepts_new_rows(sql, "shop")
+    start_restored(staging, user.follow("Restore it into a test cluster", staging), truth)
 
 
 def test_an_update_without_where_is_undone(user):
@@ -134,11 +142,12 @@ def test_an_update_without_where_is_undone(user):
         undo = re.sub(r"--txn \d+", f"--txn {txn}", command(user, "undo"))
         assert "UPDATE `shop`.`orders`" in run_healthy(user, undo)
         run_healthy(user, f"{undo} --apply")
+    with user.cluster.sql() as sql:
         sql.run("ADMIN CHECK TABLE shop.orders")
         tables = {name: table.rows for name, table in sql.truth().tables.items()}
     before[b"-1", b"2024", b"0.00"] += 1
     assert_same_rows("orders", tables["orders"], before)
-    workload.assert_has_transfers(tables, transfers.acknowledged[:8])
+    workload.assert_has_transfers(tables, transfers.acknowledged)
 
 
 def test_a_dropped_table_comes_back_with_its_last_rows(user):
@@ -157,8 +166,10 @@ def test_the_next_night_refreshes_staging_with_an_account(user, staging):
         sql.run("GRANT SELECT ON shop.* TO app")
         grants = sql.run("SHOW GRANTS FOR app")
     truth = run_night(user)
-    run_healthy(user, command(user, "restore .*--replace", staging))
+    summary = run_healthy(user, command(user, "restore .*--replace", staging))
     with staging.sql() as sql:
+        # The old tables are kept, because staging began as a restore of production.
+        sql.run(re.search("DROP TABLE .*", summary)[0])
         sql.assert_restored(truth)
         assert sql.run("SHOW GRANTS FOR app") == grants
     with SqlClient(SqlServer.at(staging.tidb, "app", _PASSWORD)) as app:
@@ -196,11 +207,8 @@ def test_a_dead_cluster_is_rescued_after_an_unsafe_recovery(user, staging, relea
     report = user.run(command(user, "doctor --topology")).stdout
     (removed,) = re.findall(r"There was an unsafe recovery.*", report)
     assert re.findall(r"tikv\d", removed) == list(unsafe_recovery.FAILED)
-    user.run(report.splitlines()[-1])
+    run_healthy(user, report.splitlines()[-1])
     with Cluster(tmp_path, release, Settings(defaults=True)) as new:
         new.start(tidb=False)
-        user.run(command(user, r"restore .*--storage \./last", new))
-        new.start()
-        with new.sql() as sql:
-            sql.assert_restored(truth)
-            workload.assert_accepts_new_rows(sql, "shop")
+        done = user.run(command(user, r"restore .*--storage \./last", new))
+        start_restored(new, done.stdout + done.stderr, truth)
