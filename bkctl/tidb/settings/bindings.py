@@ -16,6 +16,11 @@ from bkctl.tidb.schema.ddl import quoted, string_literal
 _NAME = r"`(?:[^`]|``)+`"
 # A literal is printed with doubled quotes, and without escapes.
 _TOKEN = re.compile(rf"'(?:[^']|'')*'|/\*\+|\*/|\?|(?:@|AS )?{_NAME}(?:\.(?:{_NAME}|\*))*")
+_INNERMOST = re.compile(r"\([^()]*\)")
+# Without names and parentheses, only these words can be part of a join that has no condition.
+_OPEN_JOIN = re.compile(
+    r"(?<!NATURAL )(?<!LEFT )(?<!RIGHT )JOIN(?: |PARTITION|USE|FORCE|IGNORE|INDEX)*$"
+)
 
 type _Table = tuple[str, str]
 
@@ -34,7 +39,9 @@ class Binding(Struct, frozen=True):
     def statements(self, names: Mapping[_Table, _Table]) -> Iterator[str]:
         """Yield the statements. `names` maps old table names, in lower case, to the new ones."""
         query = self._renamed(names)
-        texts = [f"CREATE GLOBAL BINDING FOR {query} USING {query}"]
+        # USING would be read as part of such a join. The form without FOR is not in TiDB 7.5.
+        original = "" if _ends_in_open_join(query) else f"FOR {query} "
+        texts = [f"CREATE GLOBAL BINDING {original}USING {query}"]
         texts += [f"SET BINDING DISABLED FOR {query}"] * (not self.is_enabled)
         # Outside a string, a client would remove the hints as comments.
         for text in texts:
@@ -64,6 +71,14 @@ class Binding(Struct, frozen=True):
             return token
 
         return _TOKEN.sub(renamed, self.query)
+
+
+def _ends_in_open_join(query: str) -> bool:
+    """Return whether a query ends in a join without a condition, as TiDB stores `FROM a, b`."""
+    words = _TOKEN.sub("", query)
+    while _INNERMOST.search(words):
+        words = _INNERMOST.sub("", words)
+    return _OPEN_JOIN.search(words) is not None
 
 
 def _parts(token: str) -> list[str]:

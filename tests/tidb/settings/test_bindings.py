@@ -27,3 +27,21 @@ def test_renaming(old, new):
     first, *_ = Binding(old, is_enabled=True).statements({("d", "t"): ("e", "u`'")})
     created = f"CREATE GLOBAL BINDING FOR {query} USING {query}"
     assert first == f"SET @bkctl = {string_literal(created)}"
+
+
+@pytest.mark.parametrize(
+    ("joined", "is_open"),
+    [
+        ("JOIN `d`.`b`", True),
+        ("JOIN `d`.`b` PARTITION(`p`) AS `c` USE INDEX (`i`)", True),
+        ("JOIN (SELECT COUNT(1) FROM `d`.`b` WHERE `e`=')') AS `c`", True),
+        ("JOIN `d`.`b` ON `e`", False),
+        ("JOIN `d`.`b` USING (`e`)", False),
+        ("JOIN `d`.`b` WHERE `e`='JOIN'", False),
+        ("NATURAL JOIN `d`.`b`", False),
+    ],
+)
+def test_using_does_not_follow_a_join_without_a_condition(joined, is_open):
+    query = f"SELECT * FROM (`d`.`a`) {joined}"
+    first, *_ = Binding(query, is_enabled=True).statements({})
+    assert first.startswith(f"SET @bkctl = 'CREATE GLOBAL BINDING {'USING' if is_open else 'FOR'} ")
