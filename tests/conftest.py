@@ -36,6 +36,8 @@ from bkctl.ui.terminal import table_names
 from bkctl.user_data import unmarked
 from examples.make_store import Made, make_store, region_map_of
 from tests import support
+from tests.sql_forms import printed
+from tests.sql_forms.watch import RECORDING, FormWatch
 from tests.support import forked
 from tests.support.br.rules import problems_of
 from tests.support.br.table_rules import TablesArchive
@@ -44,7 +46,7 @@ from tests.support.oracles import SESSION_DIR
 from tests.support.passed_tests import PassedTests
 from tests.support.scheduling import pytest_xdist_make_scheduler
 from tests.support.skip_summary import SkipSummary
-from tests.support.soak import rounds
+from tests.support.soak import IS_SOAK, rounds
 
 if TYPE_CHECKING:
     from tests.storage.clouds import Endpoints
@@ -87,6 +89,10 @@ for _module in map(import_module, ("_pytest.raises", "_pytest._code.code")):
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(SkipSummary())
+    # The list of forms does not cover the further random rounds of a soak.
+    if not IS_SOAK:
+        printed.install()
+        config.pluginmanager.register(FormWatch(os.environ.get(RECORDING)))
     if passed := os.environ.get("BKCTL_CLUSTER_PASSED"):
         config.pluginmanager.register(PassedTests(passed))
 

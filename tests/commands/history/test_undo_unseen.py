@@ -13,6 +13,7 @@ from bkctl.commands.history.undo_unseen import require_later_writes
 from bkctl.errors import UsageError
 from bkctl.history.undo import live_table
 from tests.history.undo.world import MemoryHistory
+from tests.sql_forms.watch import note
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.source.running_stores import write_raft_logs
@@ -35,6 +36,7 @@ def tidb(safe_point):
     """Return a client of a TiDB with that GC safe point, whose user may not read mysql.tidb."""
 
     def rows(query):
+        note(query)
         if "mysql.tidb" in query:
             raise StatementRejectedError("SELECT command denied", 1142)
         return [("tidb_gc_safe_point", safe_point)] if safe_point is not None else []

@@ -25,6 +25,7 @@ from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from tests.history.random.tables import DATABASE, Column, Handle, Row, Table
 from tests.history.undo.world import MARK_KEY, MemoryHistory
+from tests.sql_forms.watch import note
 from tests.tidb import made
 from tests.tidb.sql_values import TIMESTAMP, VARCHAR, signed, unsigned
 
@@ -35,6 +36,8 @@ _SETTINGS = "SET sql_mode = 'STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO', time_zone
 
 class _Connection(pymysql.Connection):
     def query(self, sql, unbuffered=False):
+        if sql != _SETTINGS:
+            note(sql)
         return super().query(_DIALECT.get(sql, sql), unbuffered)
 
 

@@ -27,6 +27,7 @@ from bkctl.tidb.schema.table_info import (
 from bkctl.tidb.values.decode_column import DATE, DECIMAL, LONG, LONGLONG, TINY
 from bkctl.user_data import unmarked
 from tests.history.undo.world import MemoryHistory
+from tests.sql_forms.watch import note
 from tests.tidb import made
 from tests.tidb.sql_values import signed
 
@@ -170,6 +171,7 @@ def test_conflict_shows_the_largest_unsigned_value():
 
 def test_column_that_was_narrowed_after_the_source_ends():
     def rows(query, *values):
+        note(query, *values)
         if "tidb_table_id" in query:
             return [(100,)]
         types = ("id", "int", "NO", None), ("a", "int", "YES", None), ("b", "char(2)", "YES", 2)

@@ -7,6 +7,7 @@ from bkctl.errors import ClusterError
 from bkctl.history.undo import reloads
 from bkctl.history.undo.script import script
 from bkctl.history.undo.steps import UndoPlan
+from tests.sql_forms.watch import note
 
 SERVERS = [("1", "near", 4000), ("2", "far", 4000), ("3", "foreign", 4000), ("4", None, 4000)]
 
@@ -22,6 +23,7 @@ def reloaded(monkeypatch, table, servers):
             self.server = server
 
         def rows(self, statement):
+            note(statement)
             if statement == reloads.RELOADS[table]:
                 hosts.append(self.server.host)
                 return []

@@ -20,6 +20,7 @@ from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
+from tests.sql_forms.watch import note
 from tests.tidb import made
 from tests.tidb.sql_values import signed
 
@@ -185,6 +186,7 @@ class World:
     # The rest stands in for SqlClient and SqlTransaction.
 
     def rows(self, statement):
+        note(statement)
         for words in (" FOR UPDATE", " NOWAIT", " FROM DUAL"):
             statement = statement.replace(words, "")
         statement = re.sub(r"BINARY (`\w+`)", r"CAST(\1 AS BLOB)", statement)
@@ -206,6 +208,7 @@ class _Transaction:
         self._world, self.is_committed = world, False
 
     def run(self, statement: str) -> int:
+        note(statement)
         if statement.startswith(("EXECUTE", "SELECT")):
             self._world._is_marked |= statement == "EXECUTE bkctl_mark"
             return 0

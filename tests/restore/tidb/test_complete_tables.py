@@ -8,6 +8,7 @@ import pytest
 
 from bkctl.restore.tidb.complete_tables import count_partitions
 from bkctl.tidb.schema.table_info import read_model
+from tests.sql_forms.watch import note
 from tests.tidb.made import index, name_of, table_info
 
 
@@ -20,3 +21,4 @@ def test_a_partition_may_be_counted_in_a_local_index(is_global, hint):
     sql.rows.return_value = [(5,)]
     assert list(count_partitions(sql, "`t`", table)) == [(8, 5)]
     sql.rows.assert_called_once_with(f"SELECT COUNT(*) FROM `t` PARTITION (`p0`){hint}")
+    note(*sql.rows.call_args.args)

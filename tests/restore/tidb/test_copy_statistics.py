@@ -21,6 +21,7 @@ from bkctl.restore.tidb.saved_statistics import COLUMNS, KEY, SavedStatistics
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.table_info import read_model
 from bkctl.tidb.tablecodec import TablePart
+from tests.sql_forms.watch import note
 from tests.support.br.archives import BrArchive, schema
 from tests.support.handmade_backups import put
 from tests.tidb import made
@@ -113,6 +114,7 @@ class Target:
         self.committed, self.pending = [], []
 
     def rows(self, statement):
+        note(statement)
         if statement.startswith("SHOW COLUMNS"):
             return [("last_stats_histograms_version",)] * self.has_mark
         return self.analyzed if "stats_histograms" in statement else ()
@@ -123,6 +125,7 @@ class Target:
         yield self
 
     def run(self, statement):
+        note(statement)
         if self.error:
             raise self.error
         self.pending.append(statement)

@@ -12,6 +12,7 @@ from bkctl.restore.tidb.publish_tables import publish
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.compare_created import losses
 from bkctl.tidb.schema.table_info import Table, read_model
+from tests.sql_forms.watch import note
 from tests.tidb.made import Json, index, name_of, table_info
 
 NAME = ("shop", "t")
@@ -24,6 +25,7 @@ class Tidb65:
         self.accepted: list[str] = []
 
     def rows(self, statement: str, *values: object) -> list[tuple[str, str]]:
+        note(statement, *values)
         if "TTL_JOB_INTERVAL" in statement:
             raise StatementRejectedError("You have an error in your SQL syntax", 1064)
         self.accepted.append(statement)

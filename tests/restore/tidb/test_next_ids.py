@@ -13,6 +13,7 @@ from bkctl.restore.tidb.references import Reference, above_children
 from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.table_info import Name, read_model
 from bkctl.verify.rows.counters import counters_of
+from tests.sql_forms.watch import note
 from tests.tidb.made import column, table_info
 
 SHARDED = [(n % 16) << 59 | n for n in range(1, 101)]
@@ -33,7 +34,7 @@ def derived(table, ids=(), row_ids=(), *, is_doubted=True):
     database.execute("CREATE TABLE t (id, _tidb_rowid)")
     rows = [*((each, None) for each in ids), *((None, each) for each in row_ids)]
     database.executemany("INSERT INTO t VALUES (?, ?)", rows)
-    sql = Mock(rows=lambda query: database.execute(query).fetchall())
+    sql = Mock(rows=lambda query: note(query) or database.execute(query).fetchall())
     try:
         return with_ids_in_use(sql, "t", table, is_doubted=is_doubted)
     finally:
@@ -86,6 +87,7 @@ def test_only_orphans_raise_a_lowered_counter():
         )
 
         def rows(query, *values):
+            note(query, *values)
             return [] if values else database.execute(query.replace("LOW_PRIORITY", "")).fetchall()
 
         key = Mock(cols=[Name("id")], ref_cols=[Name("id")])

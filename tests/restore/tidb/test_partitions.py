@@ -14,6 +14,7 @@ from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.ddl import RANGE
 from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table, read_model
+from tests.sql_forms.watch import note
 from tests.support.console import bkctl
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
@@ -124,12 +125,13 @@ def put_back_of(*columns, is_same_cluster=False, answer=lambda statement: []):
     more = {"index_info": [], "pk_is_handle": False, "partition": partitioned([101, 102])}
     old, live = (read_model(table_info(100, "t", cols=each, **more), "t") for each in columns)
     copy = ChosenTable(("d", "t"), ("d", "u"), {}, old, partition_ids=(102,))
-    sql = SimpleNamespace(rows=answer)
+    sql = SimpleNamespace(rows=lambda statement: note(statement) or answer(statement))
     return PutBack(sql, copy, "`d`.`u`", live, is_same_cluster=is_same_cluster)
 
 
 def put_back_sql(*columns, **options):
-    return "; ".join(put_back_of(*columns, **options).statements())
+    note(sql := "; ".join(put_back_of(*columns, **options).statements()))
+    return sql
 
 
 @pytest.mark.parametrize(
@@ -184,6 +186,7 @@ def test_all_partitions_are_compared_if_one_may_have_taken_over_the_rows():
     sql = SimpleNamespace(rows=lambda query: queries.append(query) or [(1,)])
     assert not PutBack(sql, copy, "u", ranged(9, 100), is_same_cluster=True)._doubles_no_rows()
     assert "FROM `a`.`t` WHERE" in queries[0]
+    note(queries[0])
 
 
 def test_equal_ids_in_another_cluster_match_neither_columns_nor_rows():

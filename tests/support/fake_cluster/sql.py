@@ -13,6 +13,8 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 
+from tests.sql_forms.watch import note
+
 _SCRAMBLE = b"12345678" + b"abcdefghijkl"
 _PLUGIN = b"mysql_native_password\0"
 # Protocol 4.1, secure connections, plugins and transactions, but not CLIENT_DEPRECATE_EOF.
@@ -99,6 +101,7 @@ class SqlServer:
                     self._query(client, command[1:].decode())
 
     def _query(self, client: socket.socket, statement: str) -> None:
+        note(statement)
         self.statements.append(statement)
         try:
             rows = self.answer(statement)

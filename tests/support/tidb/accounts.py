@@ -109,7 +109,9 @@ class LiveAccounts:
 
     def answer(self, statement):
         if found := re.fullmatch(r"(SHOW COLUMNS|SELECT CAST.*) FROM mysql\.(\w+)", statement):
-            names = columns_of(rows := self._tables.get(found[2], []))
+            rows = self._tables.get(found[2], [])
+            # This is the only table without a column Host.
+            names = columns_of([edge("", "")] if found[2] == "role_edges" else rows)
             if found[1] == "SHOW COLUMNS":
                 return [[each] for each in names]
             return [[row.get(each) for each in names] for row in rows]
