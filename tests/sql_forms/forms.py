@@ -1,8 +1,9 @@
 """Reduces SQL statements to their forms, and keeps the list of examples that TiDB has accepted.
 
-Commas, parentheses, AND, OR and WHEN divide a statement into phrases. A form is one phrase with the
-statement's first word and the dividers on both sides, with `_` for each of the user's names and `?`
-for each literal. So the number of rows, columns and conditions does not matter, but keywords do.
+Commas, parentheses and words such as AND divide a statement into phrases. A form is one phrase
+with the statement's first word and the dividers on both sides, with `_` for each of the user's
+names and `?` for each literal. So the number of rows, columns and conditions does not matter, but
+every keyword does.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _STATEMENT = re.compile(
     rf"--\s[^\n]*|((?:{NAME}|{_STRING}|[^;\s])(?:{NAME}|{_STRING}|[^;])*)", re.S
 )
 _QUOTED = re.compile(f"{NAME}|{_STRING}", re.DOTALL)
-_DIVIDER = re.compile(r"([(),]|\b(?:AND|OR|WHEN)\b)")
+_DIVIDER = re.compile(r"([(),]|<=>|\b(?:AND|OR|WHERE|WHEN|THEN|END)\b)")
 _NULL_VALUE = re.compile(r"(=>? |, |\(|THEN )NULL\b")
 # bkctl quotes the name of a system table only if it is the user's choice.
 _SYSTEM_TABLE = re.compile(r"\b(?:FROM|INTO|UPDATE) mysql\.")

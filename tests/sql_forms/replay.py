@@ -42,9 +42,11 @@ _ABOUT_OBJECTS = {
     8224: "no such DDL job",
     8239: "no such placement policy",
 }
-# The same, for TiDB's general error: nothing was dropped, or the statement fails on purpose.
+# The same, for TiDB's general error: nothing to recover or revoke, or an intended failure.
 _GENERAL = 1105
-_EXPECTED = re.compile(r"can not get 'tikv_gc_safe_point'|Job \d+ type is|ROWS WERE NOT REVERTED")
+_EXPECTED = re.compile(
+    r"can not get 'tikv_gc_safe_point'|Job \d+ type is|no such grant|Unknown user|WERE NOT REVERTED"
+)
 
 
 @contextmanager

@@ -6,7 +6,6 @@ The fakes report each statement with `note`, which does nothing outside pytest.
 from __future__ import annotations
 
 from collections.abc import Generator
-from functools import cached_property
 from pathlib import Path
 
 import pytest
@@ -33,10 +32,7 @@ class FormWatch:
     def __init__(self, recording: str | None = None) -> None:
         self._recording = recording
         self._unknown: dict[str, str] = {}
-
-    @cached_property
-    def _accepted(self) -> frozenset[str]:
-        return frozenset().union(*map(forms_of, read_statements(ACCEPTED)))
+        self._accepted = frozenset().union(*map(forms_of, read_statements(ACCEPTED)))
 
     def note(self, text: str) -> None:
         for statement in statements_in(unmarked(text)):
