@@ -112,8 +112,8 @@ Example:
 Exit codes: 0 valid; 1 verification is incomplete because a read or a worker
 failed; 2 no such backup, a backup needs its key or a newer bkctl, or invalid
 option; 5 a backup is corrupt, is inconsistent or differs from the store, or a
-log differs from a later backup; 8 a backup is valid, but not adopted;
-129/130/143 interrupted.
+log differs from a later backup; 8 a backup is valid, but not adopted, or a
+log's comparison was skipped or cut short; 129/130/143 interrupted.
 """
 _DAMAGE_HINT = (
     "take a new full backup, and check the storage; to save what can still be read, use bkctl "
