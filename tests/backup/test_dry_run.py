@@ -24,6 +24,7 @@ def collected(tmp_path_factory):
     return path
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "code", "cause"),
     [

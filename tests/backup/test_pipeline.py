@@ -51,6 +51,7 @@ def assert_exact(report: Report, line: OracleLine) -> None:
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "codec", "jobs"),
     some(*USUAL, soak=tuple(each for each in ALL if each not in USUAL)),
@@ -83,6 +84,7 @@ def test_every_oracle_line_is_reproduced(name: str, codec: str, jobs: int, tmp_p
             ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("codec", ["zstd", "lz4", "snappy", "none"])
 def test_older_rocksdb_reads_and_ingests_the_files(codec: str, tmp_path: Path) -> None:
     sst_dump, ldb = require_tool("sst_dump"), require_tool("ldb")
@@ -113,6 +115,7 @@ def test_older_rocksdb_reads_and_ingests_the_files(codec: str, tmp_path: Path) -
     assert len(scanned.stdout.split(b"\n")) - 1 == line.kvs
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", STORES)
 def test_small_files_cover_their_ranges_exactly(name: str, tmp_path: Path) -> None:
     stores = generated_stores()

@@ -143,6 +143,7 @@ class Looking(Quiet):
         super().range_done(worker, done)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("storage", "cipher"), [("local", KEY), ("noop", None), ("noop", KEY)], ids=str
 )

@@ -147,6 +147,7 @@ def test_missing_or_wrong_key_is_rejected(
         merge(MergeRequest(parse_storage(str(repository)), cipher=cipher), Quiet())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("where", [0, 0.5, 1])
 def test_corruption_is_reported_as_corruption(
     repository: Path, where: float, tmp_path: Path

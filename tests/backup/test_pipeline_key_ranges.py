@@ -24,6 +24,7 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("batch_size", [1, 3])
 @pytest.mark.parametrize(("start_key", "end_key", "expected"), TIKV_CASES)
 def test_file_ranges_match_the_requested_key_range(

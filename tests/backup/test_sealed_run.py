@@ -132,6 +132,7 @@ def test_resuming_seals_the_lock_of_an_earlier_release(source, tmp_path):
     assert "paid" in bkctl("get", "shop.orders_r1", "--storage", tmp_path, *KEY).stdout
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_sealed", [True, False])
 def test_a_run_without_a_name_resumes_only_a_sealed_backup(source, tmp_path, is_sealed):
     back_up(source, tmp_path)

@@ -72,6 +72,7 @@ def report(path: Path, repository: Path, *options: object) -> dict[str, Any]:
     return document
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("word", ["short", "long", "cold", "cold-long", "versions", "regions"])
 def test_versions_are_complete_transactions(word: str, tmp_path: Path) -> None:
     kind = BY_WORD[word]

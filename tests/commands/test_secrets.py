@@ -42,6 +42,7 @@ def night(minute, *more, storage="repo"):
     return done.document
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("secret", [URL, KEY])
 @pytest.mark.parametrize("name", sorted(cli.COMMANDS.keys() - {"bench"}))
 def test_secret_in_any_place_of_a_failing_command_is_masked(site, name, secret):
@@ -96,6 +97,7 @@ def test_unverified_tidb_beside_a_verified_cluster_is_warned_of(capsys, has_tls)
     assert ("--tidb-ca" in capsys.readouterr().err) == has_tls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", ["verify", "status", "restore --to out", "scan"])
 def test_plaintext_increment_is_refused_unless_a_release_can_have_written_it(site, command):
     with without_hmac():

@@ -39,6 +39,7 @@ def whole_pieces(pieces, rng):
     return {(n, row) for n in pieces[first : first + len(pieces) // 20] for row in range(ROWS)}
 
 
+@pytest.mark.thorough
 @CLUSTERS
 @pytest.mark.parametrize("rows", [some_rows, whole_pieces])
 @pytest.mark.parametrize("kind", ["wrong", "missing"])

@@ -109,6 +109,7 @@ def test_pd_gets_the_time_to_notice_stores_that_have_just_hung(
     assert (advice is not None, found.expected_exit_code) == (is_advised, 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("running", [2, pytest.param(3, marks=pytest.mark.thorough)])
 def test_without_pd_nothing_is_promised_for_stores_that_may_hang(tmp_path, running):
     extract(REAL / "txn-three/stores.tar.zst", tmp_path)

@@ -35,6 +35,7 @@ def test_reader_does_not_import_bkctl():
     assert not re.search(r"(?m)^\s*(from|import) (bkctl|examples)", READER.read_text())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_full_incremental_and_merged_backups(tmp_path, is_encrypted):
     site, dice, key = Nights(tmp_path), random.Random(1), tmp_path / "key"
@@ -59,6 +60,7 @@ def test_full_incremental_and_merged_backups(tmp_path, is_encrypted):
         assert read(site.repository, name, key) == store_shows(tmp_path / name) == pairs
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_tables_with_index_files(tmp_path, monkeypatch, is_encrypted):
     monkeypatch.setattr(br_schemas, "MetaWriter", lambda write, _: MetaWriter(write, 1))
@@ -71,12 +73,14 @@ def test_tables_with_index_files(tmp_path, monkeypatch, is_encrypted):
     assert read(repository, "b", key) == store_shows(tmp_path / "b")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("release", RELEASES)
 def test_chain_of_an_earlier_release(tmp_path, release):
     pairs = Stored(release, tmp_path).pairs("third")
     assert read(tmp_path / "chain", "third") == dict(map(bytes.fromhex, e) for e in pairs.items())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("change", "message"),
     [

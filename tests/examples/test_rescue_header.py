@@ -57,6 +57,7 @@ def test_a_killed_start_leaves_nothing_that_is_used(host: Host) -> None:
     assert list(host.base.iterdir()) == [host.home]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["data", "files", "libexec/check.py", "libexec/bkctl"])
 def test_files_that_a_power_failure_emptied_are_unpacked_again(host: Host, name: str) -> None:
     host.works()

@@ -66,6 +66,7 @@ def test_a_lost_require_locks_the_account(tmp_path):
     assert "ACCOUNT UNLOCK" in created(tmp_path)["app"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("table", "row", "is_lost", "locked"),
     [

@@ -12,6 +12,7 @@ from tests.export.shop import Shop
 PAIRS = ("tikv", "pairs")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("moment", ["first", "second"])
 @pytest.mark.parametrize("is_of_stores", [True, False])
 def test_table_rows_and_non_tidb_keys_are_exported(

@@ -50,6 +50,7 @@ def test_a_corrupt_row_is_reported_by_its_key(hurt: Path, tmp_path: Path, kind: 
     assert f"left out: {listed[0]}\n" in done.stdout
 
 
+@pytest.mark.thorough
 def test_a_corrupt_store_file_affects_only_its_own_keys(shop: Shop, tmp_path: Path) -> None:
     store = tmp_path / "store"
     shutil.copytree(shop.path, store)

@@ -17,6 +17,7 @@ from tests.support.soak import rounds
 SIMULATED = ("hostile", "cases", "long", "big", "blob", "odd `%s` name", "varbinary")
 
 
+@pytest.mark.thorough
 def test_changes_and_undo_agree_with_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     """Check 104 histories, or in a soak 1,040."""
     made, counts = tables([each for each in PAYLOADS if each.name in SIMULATED]), Counter[str]()

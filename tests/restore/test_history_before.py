@@ -72,6 +72,7 @@ def test_a_restored_directory_starts_at_the_backup(updated, tmp_path):
     check_store(tmp_path / "restored", before, end)
 
 
+@pytest.mark.thorough
 def test_the_rows_of_a_restored_table_are_not_undone_from_any_source(updated, tmp_path):
     made, before, end = updated
     with in_use(made, tmp_path) as (cluster, _, sql):

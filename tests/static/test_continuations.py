@@ -22,6 +22,7 @@ def places():
     )
 
 
+@pytest.mark.thorough
 def test_each_place_is_named_with_its_reason():
     reasons = toml_text.loads(Path(__file__).with_name("continuations.toml").read_text())
     named, found = Counter(place for own in reasons.values() for place in own), places()

@@ -61,6 +61,7 @@ def file_of(tmp_path: Path, content: bytes) -> Path:
     return path
 
 
+@pytest.mark.thorough
 def test_an_object_can_be_written_read_and_replaced(storage: Storage) -> None:
     for content in (b"one", b"second", b""):
         storage.write("a/b", content)
@@ -122,6 +123,7 @@ def test_create_refuses_a_name_that_is_taken_and_keeps_its_content(storage: Stor
     assert storage.read("a/lock") == b"first"
 
 
+@pytest.mark.thorough
 def test_exactly_one_thread_wins_a_concurrent_create(storage: Storage) -> None:
     barrier = threading.Barrier(6)
     won: list[bytes] = []
@@ -143,6 +145,7 @@ def test_exactly_one_thread_wins_a_concurrent_create(storage: Storage) -> None:
     assert storage.read("a/lock") == won[0]
 
 
+@pytest.mark.thorough
 def test_an_exchange_replaces_or_removes_only_the_expected_content(storage: Storage) -> None:
     storage.create("a/lock", b"first")
     storage.exchange("a/lock", b"first", b"second, longer")
@@ -162,6 +165,7 @@ def test_an_exchange_replaces_or_removes_only_the_expected_content(storage: Stor
     assert names(storage) == []
 
 
+@pytest.mark.thorough
 def test_exactly_one_thread_wins_a_concurrent_exchange(storage: Storage) -> None:
     storage.create("a/lock", b"left behind")
     for turn in range(5):
@@ -200,6 +204,7 @@ def test_an_oversized_object_is_refused_and_not_truncated(storage: Storage) -> N
         storage.read("x", 4)
 
 
+@pytest.mark.thorough
 def test_files_are_saved_together(storage: Storage, tmp_path: Path) -> None:
     contents = {f"{i}.sst": os.urandom(i * 1000) for i in range(20)}
     paths = {name: file_of(tmp_path, content) for name, content in contents.items()}
@@ -226,6 +231,7 @@ def test_any_part_of_an_object_can_be_read(storage: Storage) -> None:
         assert (reader.size, reader.read_at(0, 10)) == (0, b"")
 
 
+@pytest.mark.thorough
 def test_listings_are_sorted_by_name_and_limited_to_their_directory(storage: Storage) -> None:
     for name in ("b/2", "a/1", "b-c/3", "b/x/4", "5", "bb/6", "ä/7"):
         storage.write(name, name.encode())
@@ -250,6 +256,7 @@ def test_deleting_an_object_also_removes_its_empty_directory(storage: Storage) -
     assert names(storage) == ["c"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [0, 1, 1 << 20, CHUNK, CHUNK + 1, 2 * CHUNK + 4321])
 def test_saving_a_file_stores_it_and_removes_the_local_file(
     storage: Storage, tmp_path: Path, size: int

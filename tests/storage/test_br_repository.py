@@ -59,6 +59,7 @@ def test_a_snapshot_is_read_by_its_id_and_by_its_directory(root: Path, crm: str,
     assert not (copies / crm).exists()
 
 
+@pytest.mark.thorough
 def test_a_snapshot_is_read_from_a_bucket(root: Path, crm: str, endpoints: Endpoints):
     prefix, own = uuid4().hex, snapshot_folder(root, crm).relative_to(root)
     with open_storage(parse_storage(url := url_of("s3", endpoints["s3"], prefix))) as storage:
@@ -69,6 +70,7 @@ def test_a_snapshot_is_read_from_a_bucket(root: Path, crm: str, endpoints: Endpo
         assert bkctl("verify", "--storage", each, "--jobs", 1).code == 0
 
 
+@pytest.mark.thorough
 def test_chains_and_logs_continue_a_snapshot(root: Path):
     flat = real_backups()
     full, newer = (add_snapshot(flat / name, root) for name in ("full", "crm-inc"))

@@ -140,6 +140,7 @@ def send(limit: RateLimit, barrier: Barrier, nbytes: int) -> None:
         bucket.take(65536)
 
 
+@pytest.mark.thorough
 def test_two_processes_share_one_rate_limit(tmp_path: Path) -> None:
     context = get_context("spawn")
     limit = pickle.loads(pickle.dumps(RateLimit(5 * MIB, tmp_path / "rate")))

@@ -45,6 +45,7 @@ def rows(repo: Path) -> int:
     return len(bkctl("scan", "--storage", repo, "--json").document["pairs"])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["old", "new"])
 def test_commands_use_a_linked_backup(repo: Path, name: str) -> None:
     move(repo, name)

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.oracles import ROOT
 
 CONFTEST = """
@@ -26,6 +28,7 @@ def test_e():
 """
 
 
+@pytest.mark.thorough
 def test_failed_skipped_and_interrupted_tests_are_repeated(tmp_path):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_some.py").write_text(TESTS)

@@ -39,6 +39,7 @@ def adopt(site, *args):
     return site.run("verify", *args, "--adopt", *KEY)
 
 
+@pytest.mark.thorough
 def test_an_unadopted_backup_opens_by_name_and_is_never_called_corrupt(site, tmp_path):
     own_url = "--storage", site.repo / "late", *KEY
     copying = "copy", site.repo, tmp_path / "copy", *KEY

@@ -63,6 +63,7 @@ def test_a_merge_inherits_that_its_source_had_no_hmac(site):
     assert (done.code, done.document["unauthenticated"]) == (0, ["merged"])
 
 
+@pytest.mark.thorough
 def test_a_planted_backup_is_neither_latest_nor_a_base_and_is_refused_by_name(site):
     site.plant("planted", 2)
     done = site.restore("--json")
@@ -87,6 +88,7 @@ def test_an_adopted_backup_cannot_be_changed(site):
     assert (site.scan("old").code, site.scan("incr").code, site.scan("tue").code) == (5, 5, 0)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("file", "at"), [("backupmeta", 0), ("backupmeta", 40), ("backupmeta.report", 40)]
 )
@@ -132,6 +134,7 @@ def test_a_renamed_backup_says_so_and_swapped_names_are_refused(site):
     assert (done.code, done.document["backups"]) == (0, ["mon"])
 
 
+@pytest.mark.thorough
 def test_the_schedule_needs_no_key(site, tmp_path):
     assert site.run("merge", "a-incr", "--name", "a-merged", *KEY).code == 0
     done = bkctl("copy", site.repo, tmp_path / "copy", "--warnings-only")
@@ -174,6 +177,7 @@ def test_a_record_of_a_comparison_counts_only_if_the_key_has_sealed_it(tmp_path)
     assert CheckRecords(public).read("log-1-2", "kind", list[int], is_sealed=True) is None
 
 
+@pytest.mark.thorough
 def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):
     rotated = site.backup_with_lost_key("rotated", 2, "--incremental", *OTHER_KEY)
     assert rotated.document["start_ts"] == 0
@@ -191,6 +195,7 @@ def test_backups_of_another_key_are_listed_and_pruned_but_not_built_on(site):
         assert "only its hashes" not in site.run("verify", *scheduled, *OTHER_KEY).stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_a_prune_without_the_key_deletes_nothing_that_one_with_the_key_keeps(tmp_path, seed):
     rng, site = random.Random(seed), EncryptedSite(tmp_path)
@@ -225,6 +230,7 @@ def test_show_refers_to_the_manual_only_if_br_cannot_read_the_metadata(upgraded,
     assert "docs/br.md" not in line
 
 
+@pytest.mark.thorough
 def test_a_backup_of_another_key_displaces_none_that_the_key_of_prune_opens(site):
     site.backup_with_lost_key("foreign", 2, *OTHER_KEY)
     assert {"mon", "tue"} & site.pruned("--keep-last", 1, *KEY) == {"mon"}
@@ -233,6 +239,7 @@ def test_a_backup_of_another_key_displaces_none_that_the_key_of_prune_opens(site
     assert site.run(*prune, *OTHER_KEY).stderr == ""
 
 
+@pytest.mark.thorough
 def test_a_filtered_job_warns_once_of_a_new_key_and_its_earlier_series_is_archived(tmp_path):
     site, second = EncryptedSite(tmp_path), ("--filter", "test.b")
 

@@ -155,6 +155,7 @@ def _prepared(shop: Shop, folder: Path, command: str) -> Iterator[list[object]]:
         ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "command", COMMANDS, ids=[f"{n}-{e.split()[0]}" for n, e in enumerate(COMMANDS)]
 )

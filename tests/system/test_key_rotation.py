@@ -58,6 +58,7 @@ def pairs(site, name, *names):
     return {each["key"]: each["value"] for each in done.document["pairs"]}
 
 
+@pytest.mark.thorough
 def test_any_key_reads(site, tmp_path):
     site.backup("fri", 2, "--incremental", *keys(site, "new"))  # It fills the cache for one key.
     both = keys(site, "new", "wrong", "old")
@@ -80,6 +81,7 @@ def test_a_corrupt_file_of_an_earlier_key_is_salvaged(site):
     assert (among.code, among.document["pairs"]) == (8, alone.document["pairs"])
 
 
+@pytest.mark.thorough
 def test_a_replaced_key_is_refused_until_it_is_overruled(site):
     site.backup("plain", 2.5, "--crypter.method", "plaintext")
     for more in (), ("--incremental",):
@@ -108,6 +110,7 @@ def test_a_backup_that_cannot_list_the_repository_says_that_its_key_is_unchecked
     assert PRINTS["wrong"] in said
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("names", [("wrong",), ()])
 def test_a_newest_backup_that_names_no_key_still_needs_it(site, names):
     (site.repo / "thu" / "backup.lock").unlink()
@@ -134,6 +137,7 @@ def test_the_needed_key_is_shown_without_any_key(site):
         assert (refusal.code, PRINTS["wrong"] in refusal.stderr) == (2, True)
 
 
+@pytest.mark.thorough
 def test_a_merge_writes_with_the_first_key_and_replaces_no_base_of_another(site):
     expected = {name: pairs(site, name, "old") for name in ("tue", "wed")}
     done = site.run("merge", "tue", "--name", "merged", *keys(site, "new", "old"))

@@ -67,6 +67,7 @@ def test_key_ranges_that_the_sealed_copy_lacks_need_skip_damaged(site, monkeypat
     assert (site.scan("wide").code, scanned(site, "wide", "--skip-damaged")) == (5, (8, truth))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("lost", "key", "code"),
     [

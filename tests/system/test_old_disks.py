@@ -52,6 +52,7 @@ def left_out(done):
     return sorted(set(map(int, re.findall(r"store (\d+) \([^)]*\) is not read", done.stderr))))
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("_recovered", "one_process")
 @pytest.mark.parametrize("how", ["", "--skip-damaged", "--compare-replicas", "--allow-minority"])
 def test_a_backup_of_all_disks_is_that_of_the_survivor(how):
@@ -88,6 +89,7 @@ def test_regions_shows_the_current_history():
     assert [each["conf_ver"] for each in json.loads(done.stdout)["regions"]] == [9]
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("_recovered", "one_process")
 @pytest.mark.parametrize(
     "lost", [None, "tikv1/raft-engine", "tikv1/db/MANIFEST-*", "tikv2/db/CURRENT"]
@@ -114,6 +116,7 @@ def test_the_doctor_tells_of_the_recovery_and_how_to_read_the_old_disks():
     assert saved("rescued") == OLD
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("_rivals", "one_process")
 @pytest.mark.parametrize("how", ["backup", "backup --skip-damaged", "doctor"])
 def test_rival_histories_are_refused_with_a_command_for_each(how):
@@ -161,6 +164,7 @@ def test_a_topology_leaves_out_the_old_disks(tmp_path):
         assert [each["store_id"] for each in report["stores"]] == [2, 3]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_tombstone", [False, True])
 def test_a_store_that_pd_has_removed_is_not_read(tmp_path, monkeypatch, is_tombstone):
     listed = PlacementService.GetAllStores

@@ -244,6 +244,7 @@ def _leaks(shop: Shop, *texts: str) -> list[bytes]:
     return [e for e in lines if _TABLE_KEY.search(e) or any(each in e for each in shop.needles)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("as_json", [False, True], ids=["text", "json"])
 @pytest.mark.parametrize("has_key", [False, True], ids=["redact", "key"])
 @pytest.mark.parametrize(

@@ -45,6 +45,7 @@ def test_verify_reads_the_bases_of_latest_and_says_when_it_does_not(site):
     assert "full is corrupt" in site.run("verify", "incr", "--warnings-only").stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("finder", ["verify", "restore", "copy", "merge"])
 @pytest.mark.parametrize(("corrupt", "base"), [("full", ""), ("incr", "full")])
 def test_the_next_backup_avoids_a_base_that_any_command_found_corrupt(
@@ -64,6 +65,7 @@ def test_the_next_backup_avoids_a_base_that_any_command_found_corrupt(
     assert (done.code, done.stdout + done.stderr) == (0, "")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("pattern", ["*.sst", "backupmeta", "report.json", "*"])
 @pytest.mark.parametrize("is_explicit", [False, True])
 def test_a_base_with_lost_files_starts_a_new_chain(site, pattern, is_explicit):

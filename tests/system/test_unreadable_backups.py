@@ -59,6 +59,7 @@ def gcs(endpoints):
         yield proxy
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "pattern", "answer"),
     [
@@ -157,6 +158,7 @@ def test_every_command_warns_and_continues(gcs, sample_store, tmp_path, one_proc
     assert (report.status, report.start_ts) == ("ok", 0)
 
 
+@pytest.mark.thorough
 def test_a_copy_into_an_archive_class_stays_listable(
     endpoints, sample_store, tmp_path, one_process
 ):

@@ -28,6 +28,7 @@ def corrupt_base_at(scene: Scene, key: bytes) -> None:
             (scene.repo / "full" / file.name).write_bytes(bytes(file.size))
 
 
+@pytest.mark.thorough
 def test_a_log_is_applied_to_a_base_with_corrupt_schemas(scene):
     faults.healthy_log(scene)
     corrupt_base_at(scene, b"mDB")

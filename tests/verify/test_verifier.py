@@ -84,6 +84,7 @@ def test_backups_of_stores_are_valid_and_match_the_store(name: str, tmp_path: Pa
         assert found.files == len(files_of(tmp_path, f"b{number}"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("level", list(Level))
 def test_each_level_finds_the_corruption_that_it_checks_for(level: Level, repository: Path) -> None:
     folder = repository / "b"
@@ -297,6 +298,7 @@ def test_an_error_ends_the_workers(repository: Path) -> None:
     assert not started("bkctl-worker-")
 
 
+@pytest.mark.thorough
 def test_a_shared_base_backup_is_read_once(
     sample_store: SampleStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

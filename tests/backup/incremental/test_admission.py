@@ -70,6 +70,7 @@ def site(tmp_path: Path) -> Site:
     return Site(tmp_path)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("writes", [1, 50])
 @pytest.mark.parametrize("is_first", [False, True])
 def test_clone_of_the_disks_is_refused(site: Site, is_first: bool, writes: int) -> None:
@@ -101,6 +102,7 @@ def test_running_clone_is_refused_at_once(site: Site) -> None:
     assert site.owner() == "prod"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("step", [-1, 1])
 def test_restored_copy_is_refused(site: Site, step: int) -> None:
     site.create("copy", CLUSTER_ID + step)
@@ -132,6 +134,7 @@ def test_successor_goes_on_although_the_old_disks_are_backed_up(
     assert [site.night("new")[0] for _ in range(2)] == [0, 0]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_same_id", [False, True])
 def test_established_successor_survives_the_return_of_the_original(
     site: Site, has_same_id: bool
@@ -171,6 +174,7 @@ def returned_once(site: Site, has_same_id: bool) -> None:
     assert [site.night("new")[0] for _ in range(2)] == [2, 2]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_same_id", [False, True])
 def test_marker_lapses_when_the_original_misses_its_runs(site: Site, has_same_id: bool) -> None:
     returned_once(site, has_same_id)
@@ -185,6 +189,7 @@ def test_marker_lapses_when_the_original_misses_its_runs(site: Site, has_same_id
     assert (site.night("new"), site.owner()) == ((0, ""), "new")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_same_id", [False, True])
 @pytest.mark.parametrize(("nights", "code"), [(1, 2), (3, 0)])
 def test_original_is_never_refused(site: Site, has_same_id: bool, nights: int, code: int) -> None:

@@ -171,6 +171,7 @@ def test_old_metadata_is_not_read_even_if_the_chain_is(site, reads):
     assert site.shown() == site.there
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", ["lost", "truncated", "flipped", "swapped", "files", "blocked"])
 def test_damaged_cache_only_costs_time(site, fault):
     for _ in range(3):
@@ -260,6 +261,7 @@ def test_download_after_a_move_to_another_store_is_not_blamed_on_gc(site, monkey
     assert "GC" not in note
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("cause", ChainRead)
 def test_a_download_is_a_warning_only_if_it_has_a_remedy(site, monkeypatch, cause):
     site.night()

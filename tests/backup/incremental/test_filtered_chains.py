@@ -255,6 +255,7 @@ def test_table_that_returns_is_backed_up_in_full(shop):
     assert "1 ranges are backed up in full" in " ".join(back["notes"])
 
 
+@pytest.mark.thorough
 def test_each_filter_has_its_own_chain_and_retention(shop):
     other = ("--filter", "test.*")
     assert shop.night("shop1")["base"] == ""

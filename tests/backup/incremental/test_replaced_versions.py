@@ -101,6 +101,7 @@ def compared(monkeypatch):
     return keys
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "event", ["none", "compaction", "compaction and restart", "other store", "older base", "merge"]
 )
@@ -124,6 +125,7 @@ def test_only_the_replaced_versions_are_backed_up(nights, event, monkeypatch):
     assert nights.shown("two") == nights.there
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("steps", ["i", "ic", "ri", "ric", "ir"])
 @pytest.mark.parametrize("goes_by_timestamps", [True, False])
 def test_file_of_values_alone_is_noticed(nights, steps, goes_by_timestamps, request):

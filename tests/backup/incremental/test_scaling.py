@@ -46,6 +46,7 @@ class Site:
         return [each["status"] for each in done.document["chains"]]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "layouts",
     [

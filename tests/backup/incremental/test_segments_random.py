@@ -185,6 +185,7 @@ class History:
         self.nights.store = TikvStore(self.nights.store.path)
 
 
+@pytest.mark.thorough
 def test_chain_equals_the_store_after_any_history(tmp_path, ways):
     for seed in range(rounds(4, soak=100)):
         history = History(tmp_path / str(seed), seed)
@@ -220,6 +221,7 @@ def test_additions_are_found_in_the_small_files_for_several_nights(nights, ways)
     assert ways.keys() == {"same", "added"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lost", [None, 15, 25, 26])
 def test_digest_is_usable_after_additions_and_a_compaction(nights, ways, lost):
     nights.put(b"k05", 15)

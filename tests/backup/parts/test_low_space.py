@@ -52,6 +52,7 @@ def release_files(monkeypatch: pytest.MonkeyPatch, saved: list[int]) -> list[int
     return factors
 
 
+@pytest.mark.thorough
 def test_only_snapshots_without_progress_make_the_ranges_smaller(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -93,6 +93,7 @@ def test_in_flight_write_is_in_the_next_backup(store: TikvStore, clock: Clock) -
     assert shown(store, "three") == store_shows(store.path)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "how"), [((), ""), (("--incremental",), "merge"), (("--incremental",), "copy")]
 )
@@ -127,6 +128,7 @@ def test_future_end_ts_of_a_running_store_exits_with_8(store: TikvStore, clock: 
     assert bkctl(*backup).code == 0
 
 
+@pytest.mark.thorough
 def test_a_running_store_is_not_exported_as_of_the_future(
     store: TikvStore, clock: Clock, tmp_path: Path
 ) -> None:

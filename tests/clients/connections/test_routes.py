@@ -176,6 +176,7 @@ def test_a_store_that_stops_or_starts_is_not_blocked(tmp_path, monkeypatch, stat
         assert blocked_stores.find_blocked(pd, pd.stores()) == []
 
 
+@pytest.mark.thorough
 def test_a_backup_and_a_restore_use_the_manage_host(tmp_path):
     def run(command, cluster, *words):
         """Run a command on a cluster that advertises a host on which nothing listens."""
@@ -216,6 +217,7 @@ def test_a_backup_and_a_restore_use_the_manage_host(tmp_path):
         assert new.contents()[b"key"] == b"value"
 
 
+@pytest.mark.thorough
 def test_a_restore_does_not_retry_uploads_to_a_blocked_store(tmp_path, refused):
     common = "--storage", tmp_path / "backups", "--jobs", 1
     with Cluster(tmp_path / "old", stores=1, has_raft=True) as old:

@@ -108,6 +108,7 @@ def test_a_committed_bulk_dml_is_completed_and_not_counted_as_abandoned(stage: S
     assert stage.cluster.contents() == dict.fromkeys((b"a", b"b", b"z"), b"new")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["write", "read"])
 @pytest.mark.parametrize("sign", ["heartbeat", "late primary", "primary flushed again"])
 def test_a_caller_that_cannot_push_spares_a_running_bulk_dml(

@@ -35,6 +35,7 @@ def batch_of(pairs):
     return PairBatch.of_columns(ByteStrings.of([*pairs]), ByteStrings.of([*pairs.values()]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("inserts", [True, False])
 @pytest.mark.parametrize("seed", range(rounds(2, soak=80)))
 def test_all_keys_are_written_despite_faults(tmp_path, monkeypatch, seed, inserts):

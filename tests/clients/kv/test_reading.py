@@ -48,6 +48,7 @@ def _count_calls(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Counter[s
     return calls
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ["transactional", "records", "raw"])
 @pytest.mark.parametrize("small", [10, 300])
 @pytest.mark.parametrize(
@@ -74,6 +75,7 @@ def test_large_values_after_small_ones_come_in_small_answers(
         assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("version", ["8.5.3", "5.0.6"])
 @pytest.mark.parametrize("seed", range(3))
 def test_no_pair_is_lost_while_regions_change(tmp_path: Path, seed: int, version: str) -> None:
@@ -103,6 +105,7 @@ def test_short_values_are_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert +calls == {"KvScan": 4, "RawScan": 1}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("prefix", "asked"), [(b"t", 0), (b"x", API_V2)])
 def test_transactional_data_in_api_v2_comes_in_few_and_small_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, prefix: bytes, asked: int
@@ -120,6 +123,7 @@ def test_transactional_data_in_api_v2_comes_in_few_and_small_answers(
         assert cluster.state.largest_answer < MOST_BYTES + (8 << 10)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_api_v2_keeps_its_answers_small_while_regions_change(tmp_path: Path, seed: int) -> None:
     pairs = _pairs(*[(70, 10), (15, 20_000)] * 4, prefix=b"x")

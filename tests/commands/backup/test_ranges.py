@@ -202,6 +202,7 @@ def test_the_store_is_not_touched(sample_store: SampleStore) -> None:
     assert listing() == before
 
 
+@pytest.mark.thorough
 def test_a_store_is_planned_by_a_process_of_its_own() -> None:
     store = generated_stores() / "mvcc-short"
     done = process("ranges", "--db", store, "--region-map", f"{store}.regions.json", "--json")
@@ -212,6 +213,7 @@ def test_a_store_is_planned_by_a_process_of_its_own() -> None:
     assert document["gaps"] == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", [".bkctl-view-abcdefgh", "bkctl-view-abcdefgh"])
 def test_symlinks_in_the_temporary_directory_are_not_followed(
     name: str, sample_store: SampleStore, tmp_path: Path

@@ -60,6 +60,7 @@ def _typed_forms(option):
     return [([f"{option.opts[0]}={each}"], str(each)) for each in texts]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", COMMANDS)
 def test_variables_and_keys_reach_every_option(command, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -40,6 +40,7 @@ def spaced(tmp_path_factory):
     return ("--db", path), compose(second), [each - 2 for each in commits]
 
 
+@pytest.mark.thorough
 def test_printed_times_select_their_transactions_at_both_bounds(spaced):
     db, second, txns = spaced
     times = [each["time"] for each in listed(*db, "--start-ts", second)]

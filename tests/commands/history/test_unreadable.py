@@ -51,6 +51,7 @@ def corrupt_rows(folder):
 SOURCES = [store_with_a_gap, backups_with_a_gap, lost_file("before"), lost_file("after")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("make", [*SOURCES, corrupt_rows])
 def test_the_readable_changes_are_listed_and_reverted(tmp_path, make):
     made, source, code = make(tmp_path)
@@ -94,6 +95,7 @@ def test_an_undo_leaves_a_row_alone_if_the_log_has_lost_one_of_its_writes(tmp_pa
     assert undone.document["lost"][0]["start_key"] == made.key(11).hex().upper()
 
 
+@pytest.mark.thorough
 def test_the_options_change_nothing_for_a_whole_source(tmp_path):
     made = accident(tmp_path / "store")
     for source in (("--db", made.store), made.backups(tmp_path / "repo")):

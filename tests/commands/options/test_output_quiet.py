@@ -46,6 +46,7 @@ def test_corruption_is_reported(asked, tmp_path):
     assert " found (level " in told.stdout
 
 
+@pytest.mark.thorough
 def test_warnings_only_prints_and_counts_only_what_needs_a_person(asked, tmp_path):
     metrics = tmp_path / "bkctl.prom"
     scheduled = *asked, "--warnings-only", "--metrics-file", metrics

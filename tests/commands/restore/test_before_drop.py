@@ -329,6 +329,7 @@ def test_the_refusal_for_a_dropped_table_keeps_the_log(shop):
     assert shop.follow(outcome) == [["late", "old 100"]]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["crm.gone", "shop.queue"])
 def test_a_real_log(tmp_path: Path, name):
     source = "--storage", real_backups() / "full", "--log", real_backups() / "log"
@@ -341,6 +342,7 @@ def test_a_real_log(tmp_path: Path, name):
     assert outcome.document["rows"] == len(last["tables"][name]["rows"]) > 0
 
 
+@pytest.mark.thorough
 def test_a_truncated_table_comes_back_as_a_copy(site, made, monkeypatch):
     copy = made.models[0] | {"name": name_of("orders_old")}
     site.sql.answer = StrictTidb(site.cluster, [*made.models, copy]).answer

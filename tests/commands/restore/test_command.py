@@ -161,6 +161,7 @@ main()
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_a_restore_that_is_stopped_leaves_no_target(
     signum: signal.Signals, repository: Path, tmp_path: Path
@@ -250,6 +251,7 @@ main()
 """
 
 
+@pytest.mark.thorough
 def test_a_running_restore_keeps_its_temporary_files(repository: Path, tmp_path: Path) -> None:
     done = subprocess.run(
         [

@@ -53,6 +53,7 @@ def test_a_hook_gets_the_report_and_three_variables(
     assert (captured.out, captured.err) == ("", f"told\n{tmp_path}\n")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("errors", [0, 1000])
 @pytest.mark.parametrize("command", ["true", "exec <&-; true", "head -c 1 >/dev/null"])
 def test_a_hook_need_not_read_its_input(

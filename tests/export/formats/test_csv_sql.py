@@ -13,6 +13,7 @@ from tests.tidb.made import MadeTidb, column
 from tests.tidb.stores import START_TS
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "compression", "ending"),
     [

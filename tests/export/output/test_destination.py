@@ -130,6 +130,7 @@ def test_export_leaves_the_lost_and_found_of_a_volume_alone(chain: Path, tmp_pat
     assert tables_in(lost.parent) == {("shop", "came"): [(b"5", b"new")]}
 
 
+@pytest.mark.thorough
 def test_file_names_are_utf8_in_every_locale(tmp_path: Path) -> None:
     store, tidb = opened(tmp_path / "store")
     with store:

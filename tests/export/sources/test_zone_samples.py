@@ -165,6 +165,7 @@ def test_a_lost_index_file_costs_only_the_evidence(repository: Path, tmp_path: P
     assert "constraints in the server's time zone" in done.stdout
 
 
+@pytest.mark.thorough
 def test_a_signal_ends_the_sampling(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -221,6 +221,7 @@ LATER = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("case", LATER)
 def test_an_undo_plans_the_same_as_from_all_tables(tmp_path, monkeypatch, case):
     own, later, definitions, expected = LATER[case]

@@ -86,6 +86,7 @@ def test_a_running_store_is_read_again_from_the_locked_range(
         assert [each.key for each in history.changed(b"", b"")] == [b"a", b"c"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_any_key_range_has_the_versions_of_a_model(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -73,6 +73,7 @@ def value_at(records, ts: int) -> bytes | None:
     return None
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("limit", ["", "MOST_VERSIONS", "MOST_BYTES"])
 def test_histories_match_the_model(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if limit:

@@ -74,6 +74,7 @@ def with_small_batches(monkeypatch):
     monkeypatch.setattr(lookalikes, "_MOST_FILTER_BYTES", 64)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(len(CHANGES)))
 def test_plan_depends_neither_on_shortcuts_nor_on_batch_sizes(world, seed):
     rng = Random(seed)

@@ -78,6 +78,7 @@ def test_same_keys_follow_a_row_to_its_new_row_id():
             assert (world.undo(accident, same_keys=True).is_exact, world.table("t")) == (True, SOLD)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("code", ["code!", "code"])
 def test_random_jobs_leave_hardly_any_row_without_a_later_write(code):
     free = left = 0

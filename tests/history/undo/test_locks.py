@@ -161,6 +161,7 @@ def test_guard_of_a_parent_that_is_deleted_does_not_wait(world):
     assert (plan.total("delete"), "NOWAIT" in world.log[0].statements[-1]) == (1, True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("atomic", [False, True])
 @pytest.mark.parametrize("row", [PARENT, CHILD])
 @pytest.mark.parametrize("how", [{"is_brief": True}, {"until": 60}])
@@ -170,6 +171,7 @@ def test_locked_rows_are_reverted_in_the_end(world, row, how, atomic):
     assert (plan.is_exact, plan.total("insert"), world.table("child")) == (True, 600, CHILDREN)
 
 
+@pytest.mark.thorough
 def test_lock_that_never_ends_fails_the_undo_after_the_other_rows(world):
     world.lock(PARENT)
     with pytest.raises(StatementRejectedError, match=r"for d\.child where"):
@@ -178,6 +180,7 @@ def test_lock_that_never_ends_fails_the_undo_after_the_other_rows(world):
     assert 200 < world.now < 300
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("code", "left"), [(1205, 0), (1213, 0), (9007, 0), (8004, 1), (8141, 1)])
 def test_error_of_a_statement_affects_only_its_row(world, code, left):
     codes = [code] * (99 if left else 3)

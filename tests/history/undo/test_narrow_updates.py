@@ -115,6 +115,7 @@ def random_history(rng):
     return [table_of(each, is_clustered=is_clustered) for each in ddl], versions
 
 
+@pytest.mark.thorough
 def test_random_types_formats_and_ddl_give_the_same_plan(monkeypatch):
     narrow = 0
     for seed in range(rounds(6, 200)):

@@ -7,6 +7,8 @@ import random
 from collections import Counter, defaultdict
 from itertools import count
 
+import pytest
+
 from tests.history.undo.world import World
 from tests.support.soak import rounds
 
@@ -152,6 +154,7 @@ def check_history(seed, row_counts):
         return plan.is_exact, len(bad) < len(history) - 7
 
 
+@pytest.mark.thorough
 def test_rows_keep_their_later_writes():
     counts, rows = Counter(), Counter()
     for seed in (*range(rounds(120, 20_000)), *SWAPS_WITH_A_SHIFT):

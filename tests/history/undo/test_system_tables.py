@@ -26,6 +26,7 @@ def undo(tmp_path_factory):
     return run
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rule", ["mysql.*", "mysql.tidb_ddl_*", "*.*"])
 def test_a_pattern_leaves_internal_tables_alone(undo, rule):
     changed, said = undo(rule)
@@ -33,6 +34,7 @@ def test_a_pattern_leaves_internal_tables_alone(undo, rule):
     assert "selects such a table only by its exact name" in said
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rule", ["mysql.tidb_ddl_history", "`MySQL`.`TiDB_DDL_history`"])
 def test_an_exact_name_selects_an_internal_table(undo, rule):
     assert "tidb_ddl_history" in undo("mysql.*", rule)[0]

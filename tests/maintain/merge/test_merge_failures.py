@@ -249,6 +249,7 @@ def test_a_chain_with_a_region_that_moved_away_is_refused(tmp_path: Path) -> Non
         merged(tmp_path / "repo", name="m", chain="b1")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("first", [WITH_GAP, ELSEWHERE])
 def test_keys_that_a_base_left_out_are_in_the_next_backup_in_full(
     first: RegionMap, tmp_path: Path

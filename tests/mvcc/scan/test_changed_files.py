@@ -111,6 +111,7 @@ def next_day(dice, overlay, since):
     return kept + [random_record(dice, since + 1, since + 5) for _ in range(dice.randrange(4))]
 
 
+@pytest.mark.thorough
 def test_accepted_changes_always_bring_the_chain_to_the_stores_state():
     outcomes = Counter()
     for seed in range(rounds(1000, soak=50_000)):
@@ -155,6 +156,7 @@ def found_in(parts, states, together):
     return results
 
 
+@pytest.mark.thorough
 def test_ranges_that_are_read_together_have_the_results_of_each_alone(monkeypatch):
     outcomes = Counter()
     for seed in range(rounds(300, soak=20_000)):

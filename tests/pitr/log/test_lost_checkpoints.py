@@ -19,6 +19,7 @@ from tests.support.pitr.ways_out import follow
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("content", "name"),
     [

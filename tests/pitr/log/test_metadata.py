@@ -88,6 +88,7 @@ def write_flush(folder):
     return meta, data
 
 
+@pytest.mark.thorough
 def test_no_wrong_time_changes_what_a_read_returns(tmp_path):
     meta, _ = write_flush(tmp_path)
     windows = [(T + a, T + b) for a, b in combinations([0, 25, 70, 85, 100], 2)]

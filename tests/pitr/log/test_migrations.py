@@ -55,6 +55,7 @@ def between(commits: list[tuple], after: int, through: int, keys=(b"", b"u")) ->
     return [each for each in commits if after < each[1] <= through and keys[0] <= each[0] < keys[1]]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 def test_random_compactions_change_no_commit(tmp_path, seed):
     commits, draw = busy_log(tmp_path, seed), random.Random(seed)
@@ -69,6 +70,7 @@ def test_random_compactions_change_no_commit(tmp_path, seed):
     assert bkctl("verify", "--log", tmp_path, "--level", "deep").code == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("batches", [False, True])
 def test_each_lost_or_cut_file_is_refused_or_harmless(tmp_path, batches):
     commits = busy_log(tmp_path)

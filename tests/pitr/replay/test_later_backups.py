@@ -177,6 +177,7 @@ INTACT = {ONE: OLD, TWO: OLD}
 ONLY_ONE = {ONE: "one", INDEXED: "indexed"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("rows", "names", "finding", "refused", "suspected"),
     [
@@ -375,6 +376,7 @@ class TestAccident:
         assert repo.get(TWO, 40).document["log_check"]["backup"] == "later"
         assert repo.read(50).cross_check == CrossCheck("later")
 
+    @pytest.mark.thorough
     @pytest.mark.parametrize("is_verified", [False, True])
     @pytest.mark.parametrize(
         ("other", "more"),

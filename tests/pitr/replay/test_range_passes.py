@@ -17,6 +17,7 @@ from tests.support.soak import IS_SOAK
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(500 if IS_SOAK else 25))
 def test_a_random_log(tmp_path, monkeypatch, seed):
     writes = write_log(tmp_path, seed)
@@ -36,6 +37,7 @@ def test_a_random_log(tmp_path, monkeypatch, seed):
     assert replay(tmp_path, seed) == found
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(200 if IS_SOAK else 12))
 def test_times_that_are_too_narrow_change_no_result(tmp_path, monkeypatch, seed):
     write_log(tmp_path, seed, damage=0)

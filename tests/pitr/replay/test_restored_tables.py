@@ -94,6 +94,7 @@ def files_of(record: Path, family: str) -> list[Path]:
     return sorted(record.parent.glob(f"sst_files/*/*_{family}.sst"))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shift", [0, SHIFT])
 @pytest.mark.parametrize("ts", [3, 20, 50, 5000])
 def test_later_writes_win_whatever_the_times_in_the_files(scene, shift, ts):
@@ -300,6 +301,7 @@ def test_two_backups_during_a_load_of_bkctl_show_no_loss(tmp_path, monkeypatch):
     assert done.code == 0, done.stdout + done.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("family", ["write", "default"])
 @pytest.mark.parametrize("damage", ["missing", "flipped", "swapped"])
 def test_a_damaged_file_is_never_delivered(scene, family, damage):

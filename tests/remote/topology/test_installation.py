@@ -233,6 +233,7 @@ def test_space_is_left_for_tikv(site, tmp_path):
     assert "--work-dir" in message
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", ["full", "open to others", "a file", "quota", "noexec"])
 def test_an_unusable_home_directory_is_passed_over(site, tmp_path, fault):
     site.build()

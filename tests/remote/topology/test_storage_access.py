@@ -100,6 +100,7 @@ def error_of(url):
     return str(raised.value)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "proxy_name", "ca_name"),
     list(zip(CLOUDS, ("HTTPS_PROXY", "https_proxy", "HTTPS_PROXY"), CA_VARIABLES, strict=True)),
@@ -196,6 +197,7 @@ def test_a_host_keeps_its_own_proxy(site, ca, tmp_path):
     assert other.targets == []
 
 
+@pytest.mark.thorough
 def test_an_error_names_the_host_and_what_the_proxy_said(site, ca, tmp_path):
     url, proxy = site()
     wrong = proxy.url.replace("dba:", "other:")
@@ -227,6 +229,7 @@ def test_advice_on_certificates_depends_on_what_is_set(site, tmp_path):
     assert "its CA is in the control machine's CA file" in error_of(url)
 
 
+@pytest.mark.thorough
 def test_a_host_uses_the_profile_only_if_it_has_it_and_needs_it(endpoints, tmp_path):
     url = f"s3://bucket/{uuid4().hex}?endpoint={endpoints['s3']}"
     access = offered(url, AWS_PROFILE="backup")

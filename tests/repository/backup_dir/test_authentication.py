@@ -85,6 +85,7 @@ def test_the_public_view_has_the_figures_but_no_keys(repository):
             assert secret.hex().encode() not in data.lower()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("pattern", [*METADATA, *PUBLIC])
 def test_verify_finds_a_changed_or_missing_file_with_and_without_the_key(repository, pattern):
     path = min((repository / "b").glob(pattern))
@@ -141,6 +142,7 @@ def test_another_key_is_no_corruption(repository):
         BackupDir(storage, "b").load_meta()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("key", [KEY, OTHER_KEY, ()])
 def test_copy_needs_no_key(repository, tmp_path, key):
     done = bkctl("copy", repository, tmp_path / "copy", *key)

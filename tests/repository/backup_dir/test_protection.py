@@ -17,6 +17,7 @@ from tests.system.compatibility.stored import RELEASES, Stored
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("scope", [(), ("--filter", "test.a"), ("--start-key", "74")])
 def test_a_flipped_bit_is_reported_or_changes_no_result(tmp_path, scope):
     stored, repository, rng = Stored(RELEASES[0], tmp_path), tmp_path / "repo", random.Random(1)
@@ -53,6 +54,7 @@ def chain(tmp_path):
     return stored
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["first", "second"])
 def test_every_command_names_a_corrupt_report(tmp_path, chain, name):
     def run(*words):
@@ -80,6 +82,7 @@ def test_every_command_names_a_corrupt_report(tmp_path, chain, name):
     assert run("status", "--json").document["status"] == "ok"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("style", [{"indent": 2}, {"sort_keys": True, "separators": (",", ":")}])
 def test_a_rewritten_report_is_valid_only_with_the_same_values(tmp_path, chain, style):
     path, storage = tmp_path / "repo/first/report.json", ("--storage", tmp_path / "repo")
@@ -120,6 +123,7 @@ def test_every_flipped_bit_fails_the_checksum():
         assert isinstance(check.refusal(""), CorruptionError)
 
 
+@pytest.mark.thorough
 def test_skip_damaged_gets_past_any_flipped_bit_of_a_report(tmp_path, chain):
     def restore(number):
         words = "--storage", tmp_path / "repo", "--to", tmp_path / f"db{number}", "--skip-damaged"
@@ -138,6 +142,7 @@ def test_skip_damaged_gets_past_any_flipped_bit_of_a_report(tmp_path, chain):
         path.write_bytes(data)
 
 
+@pytest.mark.thorough
 def test_salvaged_key_ranges_without_a_hash_are_uncertain(tmp_path, monkeypatch):
     monkeypatch.setattr(report_file, "MOST_HEAD_ENTRIES", 0)
     stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"
@@ -153,6 +158,7 @@ def test_salvaged_key_ranges_without_a_hash_are_uncertain(tmp_path, monkeypatch)
         path.write_bytes(data)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_cached", [False, True])
 def test_a_backup_that_is_too_new_is_left_alone(tmp_path, monkeypatch, is_cached):
     stored, repository = Stored(RELEASES[0], tmp_path), tmp_path / "repo"

@@ -67,6 +67,7 @@ def test_only_the_chosen_backup_is_read_in_full(storage):
     assert [each.values["backup"] for each in catalog.skipped(full[1])] == ["new"]
 
 
+@pytest.mark.thorough
 def test_a_flipped_bit_is_reported_or_changes_nothing(storage):
     folder, draw = BackupDir(storage, "new"), random.Random(1)
     data = replace(folder.read_report(), replicas=()).to_json()
@@ -80,6 +81,7 @@ def test_a_flipped_bit_is_reported_or_changes_nothing(storage):
             assert folder.read_report() == report
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("file", ["backupmeta", "report.json", "backupmeta.schema.*1"])
 def test_prune_checks_the_metadata_of_every_backup_that_it_keeps(tmp_path, monkeypatch, file):
     monkeypatch.setitem(describe_tables.__kwdefaults__, "limit", 100)

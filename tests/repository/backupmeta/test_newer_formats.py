@@ -70,6 +70,7 @@ def test_no_command_blames_or_removes_a_later_version(repo: Path, tmp_path: Path
     assert (chain["status"], chain["verified"]["name"], chain["findings"]) == ("ok", "old", [])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_at", [False, True])
 @pytest.mark.parametrize("has_log", [False, True])
 def test_latest_names_the_command_for_the_earlier_backup(repo: Path, has_at: bool, has_log: bool):

@@ -13,6 +13,7 @@ from tests.support.console import bkctl
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("place", ["repo/log", "the log?%41"])
 def test_the_log_is_kept_from_the_oldest_backup_that_it_continues(tmp_path, place):
     def advised():

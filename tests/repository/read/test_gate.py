@@ -90,6 +90,7 @@ def restored(repo, name):
     return bkctl("restore", name, "--storage", repo, "--to", repo.parent / "db2", "--dry-run").code
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("option", ["--log", "--fill-from", "--schemas-from"])
 def test_a_wrong_backup_is_refused_as_a_second_source(repo, tmp_path, option):
     out = tmp_path / "out"

@@ -51,6 +51,7 @@ def read(layers, start: bytes = b"", end: bytes = b"", into: list | None = None)
     return found
 
 
+@pytest.mark.thorough
 def test_batches_have_the_newest_value_of_each_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

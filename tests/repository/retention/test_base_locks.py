@@ -29,6 +29,7 @@ def opened(url):
     return open_storage(parse_storage(url))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", CLOUDS)
 def test_an_extension_resumes_and_is_not_repeated(endpoints, kind, tmp_path, monkeypatch):
     prefix, requests = uuid4().hex, []
@@ -69,6 +70,7 @@ def test_a_lock_is_neither_shortened_nor_weakened(endpoints, kind, is_strict_fir
         assert strict.is_retained("full/backupmeta", time.time() + 29 * DAY)
 
 
+@pytest.mark.thorough
 def test_backup_and_copy_lock_the_whole_chain(endpoints, sample_store, one_process):
     with keeping("s3", endpoints["s3"]) as url:
         own, copies = url(uuid4().hex, ""), url(uuid4().hex, "")

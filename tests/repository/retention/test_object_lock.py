@@ -44,6 +44,7 @@ def plan(storage: Storage, days: int = 0) -> PrunePlan:
     return plan_prune(storage, RetentionPolicy(last=1), 7 * 86400, now)
 
 
+@pytest.mark.thorough
 def test_protected_backups_stay_intact_and_the_others_are_deleted(
     storages: list[Storage], tmp_path: Path
 ) -> None:

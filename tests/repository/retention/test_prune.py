@@ -65,6 +65,7 @@ def folders(storage: Storage) -> dict[str, bool]:
     return {entry.name: entry.complete for entry in list_backups(storage)}
 
 
+@pytest.mark.thorough
 def test_old_chains_are_deleted_entirely_and_the_newest_is_kept(
     storage: Storage, tmp_path: Path
 ) -> None:
@@ -103,6 +104,7 @@ def test_old_unfinished_backups_are_deleted(storage: Storage, tmp_path: Path) ->
     assert folders(storage) == {"full2": True}
 
 
+@pytest.mark.thorough
 def test_a_half_deleted_backup_is_deleted_and_not_resumed(storage: Storage, tmp_path: Path) -> None:
     publish(storage, tmp_path, "full", 0, ts(1))
     publish(storage, tmp_path, "half", 0, ts(0))

@@ -44,6 +44,7 @@ def test_the_totals_of_every_kind_of_change_are_derived(run):
     assert run() == (0, False)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("size", [300, 3000])
 def test_a_file_is_divided_only_if_later_files_outweigh_it(run, tmp_path, monkeypatch, size):
     """One night divides the file into many ranges, and the next has a larger file for the last."""
@@ -74,6 +75,7 @@ def test_wrong_derived_totals_are_not_reported_as_a_difference(run, monkeypatch)
     assert run() == (0, True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("lost", ["full", "first", "second"])
 def test_a_backup_that_is_validated_but_not_ingested_is_noticed(run, monkeypatch, lost):
     load_all = Loader.load_all

@@ -109,6 +109,7 @@ def test_a_number_that_the_target_or_an_earlier_release_may_have_is_no_downgrade
     assert not describe_downgrade(version, target)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("stored", "version", "warns"),
     [
@@ -132,6 +133,7 @@ def test_an_older_patch_release_gets_the_data_and_a_warning(
         assert cluster.contents() == archive.contents[1]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("stored", "fields", "version", "lacked"),
     [
@@ -179,6 +181,7 @@ def test_an_upgrade_in_the_log_counts_from_its_time(tmp_path: Path) -> None:
     assert "newer than 8.5.3 (bootstrap version 230)" in after.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("version", "cluster_id", "options", "expected"),
     [
@@ -204,6 +207,7 @@ def test_the_id_of_another_cluster_gets_a_statement(
     assert ("cluster_id row of mysql.tidb" in done.stderr) == bool(expected)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("version", "count"), [("9.5.0", 0), ("10.1.0", 1)])
 def test_an_unknown_major_version_is_a_warning(version: str, count: int, tmp_path: Path) -> None:
     archive, _ = make_backup(tmp_path, b"220")

@@ -146,6 +146,7 @@ def test_policies_need_sql_if_placement_rules_are_disabled(chain: Archive, tmp_p
     assert "placement policy five, ssd" in done.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("path", [GROUP_PATH, "config/placement-rule"])
 def test_a_failure_of_pd_is_an_error_that_resume_repairs(
     path: str, chain: Archive, tmp_path: Path

@@ -16,6 +16,7 @@ ADD_INDEX, TRUNCATE, RUNNING, DONE = 7, 11, 1, 4
 DROP_COLUMN, SEVERAL = 6, 61
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("kind", "steps", "state", "code"),
     [

@@ -67,6 +67,7 @@ def test_ttl_is_off_by_default_and_nothing_else_changes(chain, tmp_path):
     assert all(each in done.stdout for each in (*statements("same", "altered"), str(saved)))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_keep_ttl_leaves_the_definitions_of_the_backup(chain, tmp_path, is_repeated):
     with Cluster(tmp_path, stores=1) as cluster:

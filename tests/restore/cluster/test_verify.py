@@ -65,6 +65,7 @@ def test_an_extra_pair_is_still_a_difference(chain: Archive, tmp_path: Path) -> 
         assert (difference["expected"]["kvs"], difference["found"]["kvs"]) == (1, 2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("why", ["", "--skip-file-check", "busy"])
 def test_pairs_are_read_back_only_if_tikv_cannot_be_asked(archive, tmp_path, monkeypatch, why):
     batches, read = Reader.batches, []

@@ -66,6 +66,7 @@ def keys_of(target: Path, family: str, *, is_raw: bool = False) -> list[bytes]:
     return [key[1:] if is_raw else decode_data_key(key[:-8]) for key, _ in records]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", STORES)
 def test_a_full_backup_is_restored_exactly(name: str, tmp_path: Path) -> None:
     full(tmp_path / "repo", name)
@@ -92,6 +93,7 @@ def test_a_chain_is_restored_exactly_as_of_each_of_its_ends(
     assert fingerprint(repository) == before
 
 
+@pytest.mark.thorough
 def test_the_backup_keeps_its_files_when_the_restored_store_is_rewritten(
     chain_of: Callable[[str], Path], tmp_path: Path
 ) -> None:

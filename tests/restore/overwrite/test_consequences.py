@@ -77,6 +77,7 @@ def alter(cluster, table, **fields):
     write(cluster, {key: json.dumps(table | fields).encode()})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("lost", "change", "code"),
     [
@@ -106,6 +107,7 @@ def test_only_a_restored_row_that_may_have_expired_needs_attention(
         assert cluster.contents() == before
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("selected", "name", "index_id", "suffix", "value", "code"),
     [

@@ -167,6 +167,7 @@ def test_accounts_follow_the_tables(repo, tmp_path, errors, code):
         assert statuses(done) == {"app": "created", "reader": "created"}
 
 
+@pytest.mark.thorough
 def test_a_repetition_after_a_failure_leads_to_the_accounts(repo, tmp_path):
     errors, made = {"GRANT": 9002}, Made(repo, [table_info(1, "t")])
     live, options = LiveAccounts(ONLY_ROOT, SAMPLE, errors), ("--filter=*.*", "--accounts=app")
@@ -228,6 +229,7 @@ def test_accounts_as_of_a_log():
     assert statuses(restore(backups / "full", live, *options)) == {"root": "created"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("has_log", [False, True])
 def test_a_table_and_accounts_come_from_one_backup_of_br(tmp_path, has_log):
     backups, live = real_backups(), LiveAccounts({"user": [user("other")]}, login="other@%")

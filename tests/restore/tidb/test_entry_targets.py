@@ -122,6 +122,7 @@ def rebuilt(site: Site, done: Outcome) -> set[str]:
     return found
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "etcd"), [((), {}), (("--verify",), {}), ((), LOG)], ids=["plain", "verify", "txn"]
 )
@@ -141,6 +142,7 @@ def test_only_indexes_with_wrong_partition_ids_are_rebuilt(
         assert all(entry(form, table, partition_of(table, n), n) in contents for n in range(ROWS))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("last", ["ADD KEY", "DROP INDEX", "RENAME INDEX", "ADMIN CHECK TABLE `"])
 def test_a_rebuild_is_resumed(site: Site, last: str) -> None:
     options = "--filter", "shop.plain_shifted", "--verify"
@@ -151,6 +153,7 @@ def test_a_rebuild_is_resumed(site: Site, last: str) -> None:
     assert site.tables()["shop", "plain_shifted"][1] == [name_of("g")]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("state", ["intact", "shifted"])
 def test_a_resumed_load_counts_the_ranges_of_the_earlier_run(
     site: Site, monkeypatch: pytest.MonkeyPatch, state: str

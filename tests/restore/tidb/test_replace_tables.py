@@ -92,6 +92,7 @@ def assert_replaced(site, before):
     assert [site.tidb.answer(f"SELECT COUNT(*) FROM `shop`.`{e}`") for e in TABLES] == [[(1,)]] * 3
 
 
+@pytest.mark.thorough
 def test_connected_tables_are_swapped_in_one_statement_with_their_keys(site):
     before = ids(site)
     done = site.restore("monday", "--replace")
@@ -116,6 +117,7 @@ def test_without_the_option_one_refusal_names_all_tables(site):
     assert " --replace" in refused.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("site", ["own", "unknown"], indirect=True)
 def test_old_tables_that_may_have_later_writes_are_kept(site):
     site.tidb.alter(("shop", "c_parent"), ttl_info=TTL | {"enable": True}, cache_table_status=1)
@@ -150,6 +152,7 @@ def test_a_cluster_that_was_rebuilt_from_the_source_keeps_its_old_tables(site, b
     assert "made from the backup's cluster" in planned.document["replace"]["why_kept"]
 
 
+@pytest.mark.thorough
 def test_a_resumed_swap_goes_on_keeping_the_old_tables(site, backups, monkeypatch):
     monkeypatch.setattr(replace_tables, "_MOST_CONNECTED_BYTES", 1)
     monkeypatch.setattr(publish_tables, "_MOST_RENAMED_BYTES", 1)
@@ -165,6 +168,7 @@ def test_a_resumed_swap_goes_on_keeping_the_old_tables(site, backups, monkeypatc
     assert {before[name] for name in TABLES} <= {*ids(site).values()}
 
 
+@pytest.mark.thorough
 def test_a_sequence_from_the_source_keeps_no_table_that_was_refreshed(site, backups):
     site.tidb.answer("DROP TABLE `shop`.`ids`")
     site.tidb.add("ids", "ids", id=backups["other"].models[3]["id"])
@@ -173,6 +177,7 @@ def test_a_sequence_from_the_source_keeps_no_table_that_was_refreshed(site, back
     assert_replaced(site, before)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("days", "is_kept"), [(1, True), (-1, False)])
 def test_the_successor_of_the_source_keeps_its_old_tables(site, tmp_path, days, is_kept):
     """A staging cluster may share the repository, but the source has backups after its first."""
@@ -193,6 +198,7 @@ def add_copy(site, *keys):
     site.tidb.add("copy", "copy", fk_info=list(keys))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["to_a", "other_name"])
 def test_a_renamed_child_keeps_its_live_parent_after_kills(site, name):
     add_copy(site, foreign_key(name, "a_parent"))
@@ -209,6 +215,7 @@ def test_a_key_that_the_replaced_table_enforced_is_not_lost_silently(site):
     assert (done.code, "'to_a' to shop.a_parent is left out" in done.stderr) == (8, True)
 
 
+@pytest.mark.thorough
 def test_the_keys_of_a_child_are_moved_without_reading_all_schemas_for_each(site, monkeypatch):
     reads, read = [], LiveTables.__init__
     monkeypatch.setattr(LiveTables, "__init__", lambda *own: reads.append(1) or read(*own))
@@ -249,6 +256,7 @@ def limit_statistics(site):
     site.sql.answer = site.tidb.answer = limited
 
 
+@pytest.mark.thorough
 def test_each_refresh_replaces_the_saved_sql_of_the_last(site):
     healthy = site.tidb.answer
     limit_statistics(site)
@@ -261,6 +269,7 @@ def test_each_refresh_replaces_the_saved_sql_of_the_last(site):
     assert (Path(file).exists(), Path(other).exists()) == (False, True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("step", "count"), [("swap", 3), ("own key", 3), ("load", 0)])
 def test_the_saved_sql_has_what_an_interrupted_run_has_left(site, step, count):
     healthy = site.tidb.answer
@@ -272,6 +281,7 @@ def test_the_saved_sql_has_what_an_interrupted_run_has_left(site, step, count):
     assert (Path(file).read_text() if file else "").count("ANALYZE TABLE `shop`") == count
 
 
+@pytest.mark.thorough
 def test_the_saved_sql_has_the_check_that_an_interrupted_run_has_left(site):
     healthy = site.tidb.answer
 
@@ -303,6 +313,7 @@ NEXT_RUNS = ("monday", "--resume"), ("tuesday",), ("monday",)
 ALL_KILLS = [(step, again) for step in STEPS for again in NEXT_RUNS]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("step", "again"), some(*ALL_KILLS[::2], soak=tuple(ALL_KILLS[1::2])))
 def test_a_killed_run_is_finished_by_the_next(site, step, again):
     before, tables = ids(site), dict(site.tidb.tables)
@@ -320,12 +331,14 @@ def test_a_killed_run_is_finished_by_the_next(site, step, again):
         assert not any(each.startswith("CREATE TABLE") for each in site.sql.statements)
 
 
+@pytest.mark.thorough
 def test_a_swap_is_not_resumed_without_the_option(site):
     site.interrupt(STEPS["swap"], "monday", "--replace")
     refused = site.restore("monday", "--resume")
     assert (refused.code, " --replace" in refused.stderr) == (2, True)
 
 
+@pytest.mark.thorough
 def test_only_the_table_with_the_id_in_its_name_is_dropped(site):
     name = f"c_parent_dropping_{ids(site)['c_parent']}"
     site.interrupt(STEPS["swap"], "monday", "--replace")
@@ -346,6 +359,7 @@ def test_the_tables_of_a_running_restore_are_left_alone(site, monkeypatch):
     assert (refused.code, "still loading" in refused.stderr, ids(site)) == (2, True, before)
 
 
+@pytest.mark.thorough
 def test_a_failed_table_holds_back_those_that_are_connected_to_it(site):
     def answer(statement):
         if statement.startswith("ADMIN CHECK TABLE `shop`.`c_parent"):
@@ -362,6 +376,7 @@ def test_a_failed_table_holds_back_those_that_are_connected_to_it(site):
     assert_replaced(site, before)
 
 
+@pytest.mark.thorough
 def test_a_table_that_was_not_checked_drops_no_old_table(site):
     def answer(statement):
         if statement.startswith("ADMIN CHECK TABLE `shop`.`c_parent"):
@@ -373,6 +388,7 @@ def test_a_table_that_was_not_checked_drops_no_old_table(site):
     assert {before[name] for name in TABLES} <= {*ids(site).values()}
 
 
+@pytest.mark.thorough
 def test_a_key_that_cannot_be_moved_keeps_its_parent(site):
     def answer(statement):
         if statement.startswith("ALTER TABLE `shop`.`live`"):
@@ -388,6 +404,7 @@ def test_a_key_that_cannot_be_moved_keeps_its_parent(site):
     assert_replaced(site, before)
 
 
+@pytest.mark.thorough
 def test_orphans_of_a_live_child_are_counted_after_the_swap(site):
     site.tidb.orphans = 2
     done = site.restore("monday", "--replace")
@@ -409,6 +426,7 @@ OBSTACLES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("words", OBSTACLES)
 def test_a_swap_that_would_do_harm_is_refused_before_the_load(site, words):
     OBSTACLES[words](site)
@@ -418,6 +436,7 @@ def test_a_swap_that_would_do_harm_is_refused_before_the_load(site, words):
     assert site.cluster.contents() == before
 
 
+@pytest.mark.thorough
 def test_a_changefeed_of_the_whole_database_follows(site):
     site.cluster.placement.etcd.update(feed("shop.*"))
     before = ids(site)
@@ -425,6 +444,7 @@ def test_a_changefeed_of_the_whole_database_follows(site):
     assert_replaced(site, before)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("next_value", "last"), [(5, b"40"), (90, b"89")])
 def test_a_sequence_only_advances(site, next_value, last):
     site.tidb.answer(f"ALTER SEQUENCE `shop`.`ids` RESTART WITH {next_value}")

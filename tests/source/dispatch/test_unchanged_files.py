@@ -239,6 +239,7 @@ def test_range_with_a_lock_is_not_skipped(tmp_path: Path) -> None:
         assert len(find_changes(source, plan.ranges, 20, 30).ranges) == 1
 
 
+@pytest.mark.thorough
 def test_incremental_time_ranges_match_the_expected_checksums(tmp_path: Path) -> None:
     store = tmp_path / "store"
     sizes = map(str, (20_000, 60, 4, 7, 8, 0, 20))

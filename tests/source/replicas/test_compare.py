@@ -24,6 +24,7 @@ from tests.tidb.stores import pairs_of
 pytestmark = pytest.mark.usefixtures("one_process")
 
 
+@pytest.mark.thorough
 def test_the_doctor_names_the_store_and_row_and_its_command_reads_the_majority(
     tmp_path, monkeypatch
 ):
@@ -80,6 +81,7 @@ def test_later_backups_follow_the_majority_until_all_replicas_agree(tmp_path):
     assert bkctl("status", "--storage", tmp_path / "repo").code == 0
 
 
+@pytest.mark.thorough
 def test_a_store_that_was_outvoted_is_not_backed_up_alone(tmp_path):
     stores = make_cluster(tmp_path, HISTORY, losing(1))
     assert backup(stores, tmp_path, "first", "--compare-replicas").code == 0
@@ -105,6 +107,7 @@ def test_a_missing_value_is_found_on_a_store_that_a_backup_does_not_read(tmp_pat
     assert "1 key differs" in str(done.document["notes"])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("second", [("default", 29), ("write", 30)])
 def test_replicas_that_lost_a_value_do_not_outvote_the_intact_replica(tmp_path, second):
     def change(store_id, records):
@@ -126,6 +129,7 @@ def test_an_older_version_does_not_replace_one_whose_value_is_lost(tmp_path):
     assert (done.code, "no majority agrees" in done.stderr) == (3, True)
 
 
+@pytest.mark.thorough
 def test_a_lost_lock_is_a_difference(tmp_path):
     def change(store_id, records):
         if store_id != 2:
@@ -151,6 +155,7 @@ def test_dropped_tables_and_collected_versions_are_no_difference(tmp_path):
     assert "--compare-replicas" not in found["arguments"]
 
 
+@pytest.mark.thorough
 def test_a_table_whose_definition_no_store_can_read_does_not_count_as_dropped(tmp_path):
     def change(store_id, records):
         losing(1)(store_id, records)
@@ -176,6 +181,7 @@ def test_a_table_that_was_dropped_after_the_backups_timestamp_is_compared(tmp_pa
     assert dict(pairs_of(tmp_path / "repo", "x")) == ROWS
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compacts", [False, True])
 def test_a_lagging_replica_catches_up_or_is_listed_as_not_compared(tmp_path, compacts):
     def lag(store_id, region_id):
@@ -186,6 +192,7 @@ def test_a_lagging_replica_catches_up_or_is_listed_as_not_compared(tmp_path, com
     assert [each["region_id"] for each in found["replicas"]["not_compared"]] == [3] * compacts
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("handle", "ts", "majority"), [(5, 20, [2, 3]), (51, 40, [])])
 def test_a_replica_that_stays_behind_confirms_only_the_newest_version(
     tmp_path, handle, ts, majority

@@ -30,7 +30,7 @@ from tests.source.replicas.clusters import (
 from tests.support.raft.rounds import play
 from tests.support.soak import rounds
 
-pytestmark = pytest.mark.usefixtures("one_process")
+pytestmark = [pytest.mark.thorough, pytest.mark.usefixtures("one_process")]
 
 
 def compare(paths):
@@ -117,7 +117,6 @@ def test_exactly_the_keys_that_differ_are_found(tmp_path, monkeypatch, seed):
         assert {example.key for example in each.examples} <= changed
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(3, soak=100)))
 def test_elections_splits_and_merges_cause_no_difference(tmp_path, seed):
     lefts = play(seed, tmp_path).lefts

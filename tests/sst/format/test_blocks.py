@@ -129,6 +129,7 @@ def test_a_block_of_millions_of_empty_records_is_refused() -> None:
         data_entries(block)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("count", "prefix"), [(70_000, 0), (7000, 3000)])
 def test_a_block_of_a_store_with_a_large_block_size_is_read(count: int, prefix: int) -> None:
     keys = [bytes(prefix) + b"%06d" % n for n in range(count)]

@@ -137,6 +137,7 @@ def test_a_hash_index_is_skipped() -> None:
     assert by_columns([plain, hashed]) == one_by_one([plain, hashed])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("length", [1000, 32_760, 32_761, 70_000])
 def test_a_long_key_among_many_is_read_without_padding_the_others(length: int) -> None:
     content = [(b"k%06d" % n, 1, 1, b"v%d" % n) for n in range(80_000)]
@@ -163,6 +164,7 @@ def test_unpadded_keys_equal_padded_ones(contents: list[tuple[list[Record], int]
     assert unpadded.keys.differs().tolist() == padded.keys.differs().tolist()
 
 
+@pytest.mark.thorough
 def test_keys_that_expand_more_than_tikv_s_can_are_refused() -> None:
     block = block_of([(bytes(70_000) + b"%04d" % n, 1, 1, b"") for n in range(1000)], 1000)
     with pytest.raises(CorruptionError, match="expand to 70012000 bytes of keys"):

@@ -69,6 +69,7 @@ def left(storage: Storage) -> list[str]:
     return [info.name for info in storage.list()]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", CLOUDS)
 def test_hundreds_of_objects_are_deleted_in_one_request(kind: str, endpoints: Endpoints) -> None:
     with asked(before(endpoints[kind], kind), kind) as (proxy, storage):
@@ -95,6 +96,7 @@ def test_a_batch_whose_response_was_lost_is_sent_again(kind: str, endpoints: End
         assert left(storage) == []
 
 
+@pytest.mark.thorough
 def test_a_service_without_batches_gets_one_request_per_object(endpoints: Endpoints) -> None:
     service = LackingService(endpoints["s3"], batches=False)
     with asked(service, "s3") as (_, storage):

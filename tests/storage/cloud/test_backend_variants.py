@@ -20,6 +20,7 @@ from tests.storage.servers import FaultProxy, answering
 pytestmark = pytest.mark.xdist_group("object-stores")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("accepts_unquoted", [True, False])
 def test_exchange_works_if_a_matching_etag_is_refused(endpoints, accepts_unquoted):
     rivals = []

@@ -69,6 +69,7 @@ def test_a_token_that_expires_during_a_run_is_reloaded(endpoints: Endpoints, aws
         assert len(clock.slept) == 1
 
 
+@pytest.mark.thorough
 def test_all_threads_continue_with_the_new_token(endpoints: Endpoints, aws: Path) -> None:
     with FaultProxy(endpoints["s3"]).running() as proxy:
         valid = expiring(proxy)

@@ -90,6 +90,7 @@ def test_an_interrupted_upload_resumes_at_its_current_part(
     assert storage.read("x") == content
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", [Fault.STATUS_503, Fault.LOST_ANSWER, Fault.CUT_ANSWER])
 def test_a_completion_whose_response_was_lost_is_detected(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path, fault: Fault
@@ -104,6 +105,7 @@ def test_a_completion_whose_response_was_lost_is_detected(
     assert not path.exists()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("was_made", [True, False])
 def test_a_lost_upload_is_checked_for_completion_before_it_restarts(
     storage: S3Storage, proxy: FaultProxy, tmp_path: Path, was_made: bool

@@ -84,6 +84,7 @@ def corrupt_wal(store: Path) -> None:
         file.write(b"x" * 100)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", ["txn-titan", "txn-encrypted"])
 @pytest.mark.parametrize("is_corrupt", [False, True])
 def test_later_openings_read_no_log_and_find_the_same(
@@ -128,6 +129,7 @@ def test_the_copies_of_an_abandoned_opening_are_used(
     assert not list(cache.folder.rglob("*.log"))
 
 
+@pytest.mark.thorough
 def test_a_corrupt_raft_log_is_salvaged_once(
     tmp_path: Path, cache: LogCache, work: Counter[str]
 ) -> None:
@@ -165,6 +167,7 @@ def test_a_file_system_without_hard_links_only_costs_time(
     assert [contents(replace(options, cache=cache)) for _ in range(2)] == [contents(options)] * 2
 
 
+@pytest.mark.thorough
 def test_the_doctor_and_its_backup_read_each_wal_once(tmp_path: Path, work: Counter[str]) -> None:
     stores, folder = unpack("txn-three", tmp_path / "stores"), tmp_path / "work"
     corrupt_wal(stores[1])

@@ -88,6 +88,7 @@ def outcome(read):
         return type(e), str(e)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(24))
 def test_chunks_and_single_records_agree(tmp_path: Path, monkeypatch, seed: int) -> None:
     monkeypatch.setattr(named_manifest, "_CHUNK_SIZE", 2 * BLOCK_SIZE)

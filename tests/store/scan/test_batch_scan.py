@@ -88,6 +88,7 @@ def test_versions_kept_for_a_snapshot_are_skipped(chunk_size: int, tmp_path: Pat
     opened(store.path, check)
 
 
+@pytest.mark.thorough
 def test_many_files_that_overlap_are_merged(chunk_size: int, tmp_path: Path) -> None:
     rng = random.Random(chunk_size)
     store = Store(tmp_path / "store")

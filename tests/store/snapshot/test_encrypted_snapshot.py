@@ -31,6 +31,7 @@ from tests.support.store.files import listing
 pytestmark = pytest.mark.usefixtures("shared_memory")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("version", [1, 2])
 @pytest.mark.parametrize("method", METHODS)
 def test_an_encrypted_store_reads_the_same_as_the_unencrypted_one(

@@ -168,6 +168,7 @@ def test_a_dropped_scan_leaves_nothing_in_memory(deleted_ranges: Path, shared_me
         database.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("narrowed", [False, True])
 def test_no_plaintext_is_on_disk_while_the_store_is_open(
     killed_store: Path, tmp_path: Path, narrowed: bool

@@ -92,6 +92,7 @@ def replayed(path: Path) -> tuple[dict, int]:
         return newest, source.last_sequence
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4))
 def test_the_records_are_those_that_rocksdb_flushes(seed, made, tmp_path, monkeypatch) -> None:
     if seed % 2:
@@ -217,6 +218,7 @@ def test_the_wal_is_copied_by_this_process_without_proc(jobs, made, tmp_path, mo
     assert not made
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("salvages", [False, True])
 def test_later_snapshots_of_a_command_reuse_the_files(salvages, made, tmp_path) -> None:
     store = make_logged_store(tmp_path / "db", random.Random(1))

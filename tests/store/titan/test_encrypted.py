@@ -80,6 +80,7 @@ def test_values_match_those_of_the_unencrypted_store(
         database.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "left_plain",
     [

@@ -104,6 +104,7 @@ def test_all_forms_of_files_are_read(
             assert_shows(history, view, *window)
 
 
+@pytest.mark.thorough
 def test_blob_indexes_in_the_wal_are_read(way: str, tmp_path: Path) -> None:
     history = many_values()
     store = made(tmp_path / "store", history, flush=False)
@@ -112,6 +113,7 @@ def test_blob_indexes_in_the_wal_are_read(way: str, tmp_path: Path) -> None:
         assert_shows(history, source, 0, 30)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("flush", [True, False])
 def test_values_that_titan_moved_are_read_where_they_are_now(
     way: str, flush: bool, tmp_path: Path

@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from bkctl.regions import pd
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -33,6 +35,7 @@ def test_simulated_backup_metadata_can_be_read(tmp_path: Path) -> None:
     assert json.loads((folder / "report.json").read_bytes())["ranges"]["total"] == 100
 
 
+@pytest.mark.thorough
 def test_messages_are_counted_both_ways(tmp_path: Path) -> None:
     wire, report = simulate.count_messages(tmp_path, 40, 1)
     assert report.status == "ok"

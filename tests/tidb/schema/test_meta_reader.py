@@ -136,6 +136,7 @@ def test_counters_are_written_as_br_writes_them(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("clustered", [False, True])
 @pytest.mark.parametrize(
     ("stored", "told"), [("True", "True"), ("False", "False"), (None, "False")]

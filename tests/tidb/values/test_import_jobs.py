@@ -47,6 +47,7 @@ def test_only_the_rows_that_may_be_unfinished_are_decoded(monkeypatch):
     assert len(decoded) == 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("source", ["backups", "filtered", "stores", "log"])
 def test_only_the_imported_table_is_suspected(scene, source):
     if source == "stores":
@@ -70,6 +71,7 @@ def test_only_the_imported_table_is_suspected(scene, source):
         assert (done.code, "IMPORT" in done.stderr) == (0, False), done.stderr
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("status", [b"finished", b"failed", b"cancelled"])
 def test_a_job_that_has_ended_says_nothing(tmp_path, monkeypatch, status):
     scene = Scene(tmp_path / "scene", monkeypatch, import_statuses=(b"running", status))
@@ -84,6 +86,7 @@ def test_a_job_that_has_ended_says_nothing(tmp_path, monkeypatch, status):
     assert READERS["restore --as-new"](scene) == ("2>8", BEFORE)
 
 
+@pytest.mark.thorough
 def test_a_backup_without_the_imported_table_is_whole(scene):
     scene.backups(*OTHER)
     assert export(scene).code == 0

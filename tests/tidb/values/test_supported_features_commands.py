@@ -190,6 +190,7 @@ def test_a_table_that_fails_its_check_does_not_stop_the_others(
         assert done.stderr.endswith(f"objects with: DROP TABLE `shop`.`{high}`\n")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("enforces", "added", "note"),
     [
@@ -206,6 +207,7 @@ def test_restore_does_not_enable_an_unenforced_foreign_key(
         assert [each.split("`")[5] for each in into.sent("FOREIGN KEY")] == added
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("problem", "code"), [("", 0), ("an index entry is missing", 5)])
 def test_the_ordinary_check_decides_if_the_fast_check_cannot_run(
     made: Backup, tmp_path: Path, problem: str, code: int
@@ -253,6 +255,7 @@ def test_a_discarded_check_constraint_needs_attention(made: Backup, tmp_path: Pa
     assert "ALTER TABLE `shop`.`checked` ADD CONSTRAINT `positive` CHECK (`id` > 0)" in done.stderr
 
 
+@pytest.mark.thorough
 def test_nothing_is_loaded_while_tidb_discards_checks(made: Backup, tmp_path: Path) -> None:
     with target(made, tmp_path, checked=made.models["checked"] | {"constraint_info": None}) as into:
         into.tidb.check_setting = "OFF"

@@ -25,6 +25,7 @@ def read(table: MadeTable, rows: list[MadeRow]) -> list[dict[str, bytes | None]]
     return list(shown_rows(read_model(table.document, "t"), handles, stored))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(8, soak=400)))
 def test_each_row_is_formatted_as_sql_displays_it(seed: int) -> None:
     for number in range(TABLES):
@@ -34,6 +35,7 @@ def test_each_row_is_formatted_as_sql_displays_it(seed: int) -> None:
             assert found == row.shown, (seed, number)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(3, soak=400)))
 def test_a_corrupt_row_is_identified_and_does_not_affect_other_rows(seed: int) -> None:
     for number in range(TABLES):

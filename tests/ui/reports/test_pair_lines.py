@@ -93,6 +93,7 @@ def decode_alone(
     return NAMES[table_id], row
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(rounds(15, soak=1500)))
 def test_batches_are_formatted_like_single_pairs(
     seed: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -22,6 +22,7 @@ def pairs(sizes: list[int]) -> list[Pair]:
     ]
 
 
+@pytest.mark.thorough
 @given(st.lists(st.integers(0, 1 << 40), max_size=30), st.integers(1, 12), st.text(max_size=5))
 def test_all_subsets_together_contain_all_files_in_order(
     sizes: list[int], parts: int, name: str
