@@ -16,9 +16,9 @@ from bkctl.history.scratch import scratch_database
 from bkctl.history.sources import log, write_records
 from bkctl.history.sources.joined import JoinedHistory
 from bkctl.history.undo import plan as planning
-from bkctl.history.undo import table_writes
+from bkctl.history.undo.analysis import table_writes
+from bkctl.history.undo.analysis.survey import UndoRequest
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.pitr.log import part_reader, sorting
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from bkctl.commands.history.undo import _apply_in_rounds
-from bkctl.history.undo.apply import UndoApplier
+from bkctl.history.undo.execution.apply import UndoApplier
 from tests.history.random import model
 from tests.history.random.rounds import Round
 from tests.history.random.tables import DATABASE, PAYLOADS, tables

@@ -7,8 +7,8 @@ from unittest import mock
 import pymysql
 import pytest
 
-from bkctl.history.undo.apply import UndoApplier
-from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.execution.apply import UndoApplier
+from bkctl.history.undo.rules.live_table import LiveTables
 from tests.integration.cluster import Cluster, Settings
 from tests.support.console import bkctl
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from bkctl.commands.restore import flashback_report, pd_settings
 from bkctl.export.loading import account_files
-from bkctl.history.undo import script
+from bkctl.history.undo.execution import script
 from bkctl.restore import left_sql
 from bkctl.tidb.schema import repair_statements
 from bkctl.ui.reports import row_checks

@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 from unittest.mock import Mock
 
-from bkctl.history.undo.live_table import LiveTables
-from bkctl.history.undo.locks import LOCK_SETTINGS
-from bkctl.history.undo.reloads import RELOADS
+from bkctl.history.undo.execution.locks import LOCK_SETTINGS
+from bkctl.history.undo.execution.reloads import RELOADS
+from bkctl.history.undo.rules.live_table import LiveTables
 from bkctl.restore.tidb import flashback, next_ids, publish_tables
 from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.select_tables import ChosenTable

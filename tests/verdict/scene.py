@@ -17,7 +17,7 @@ from types import SimpleNamespace
 
 from bkctl.commands.history import undo as undo_command
 from bkctl.commands.history import undo_unseen
-from bkctl.history.undo import live_table
+from bkctl.history.undo.rules import live_table
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster

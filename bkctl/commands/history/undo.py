@@ -41,8 +41,8 @@ from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.history.model import History
+    from bkctl.history.undo.analysis.survey import UndoRequest
     from bkctl.history.undo.steps import UndoPlan
-    from bkctl.history.undo.survey import UndoRequest
     from bkctl.tidb.table_filter import TableFilter
 
 HELP = """\
@@ -138,9 +138,9 @@ def undo(
 ) -> None:
     """Run `bkctl undo`: print or apply the SQL that reverts the selected transactions."""
     from bkctl.history.scratch import scratch_database
-    from bkctl.history.undo.locks import LOCK_SETTINGS
+    from bkctl.history.undo.analysis.survey import UndoRequest
+    from bkctl.history.undo.execution.locks import LOCK_SETTINGS
     from bkctl.history.undo.steps import SESSION_SETTINGS, UndoPlan
-    from bkctl.history.undo.survey import UndoRequest
 
     selection.checked_start()
     _check_options(ctx, selection, tidb, apply=apply)
@@ -308,8 +308,8 @@ def _fill_plan(
 ) -> str:
     """Fill `plan` from the history, and return a sentence that says what it reverts."""
     from bkctl.commands.history.undo_unseen import assume_no_later_writes, require_later_writes
-    from bkctl.history.undo.live_table import LiveTables
     from bkctl.history.undo.plan import plan_undo
+    from bkctl.history.undo.rules.live_table import LiveTables
 
     end_ts = (
         history.end_ts if selection.end_ts is None else fit_end(selection.end_ts, history.end_ts)
@@ -364,8 +364,8 @@ def _apply_in_rounds(
 
 
 def _apply(sql: SqlClient, plan: UndoPlan, *, is_atomic: bool) -> None:
-    from bkctl.history.undo.apply import UndoApplier
-    from bkctl.history.undo.reloads import reload_tables
+    from bkctl.history.undo.execution.apply import UndoApplier
+    from bkctl.history.undo.execution.reloads import reload_tables
 
     try:
         applier = UndoApplier(sql, plan, _progress(plan.size))

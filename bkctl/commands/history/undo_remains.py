@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from bkctl.history.model import History
     from bkctl.history.schemas import PhysicalTable
     from bkctl.history.sources.stores import StoreHistory
+    from bkctl.history.undo.analysis.survey import UndoRequest
     from bkctl.history.undo.steps import UndoPlan
-    from bkctl.history.undo.survey import UndoRequest
 
 UNCERTAIN = (
     "All rows are uncertain, because GC has passed: rows and later writes may be missing, and old "
@@ -48,7 +48,7 @@ def plan_remains(
     Raise GcPassedError if nothing remains of any --txn.
     """
     from bkctl.history.schemas import physical_tables
-    from bkctl.history.undo.survey import UndoRequest
+    from bkctl.history.undo.analysis.survey import UndoRequest
 
     log.warning(
         "gc_passed",
@@ -82,7 +82,7 @@ def _list_rows_without_past(
     """Add to the plan the selected rows whose earlier versions are no longer in the stores."""
     from bkctl.codec.batches import bounded_batches
     from bkctl.history.model import MOST_BYTES
-    from bkctl.history.undo.column_history import ColumnHistory
+    from bkctl.history.undo.analysis.column_history import ColumnHistory
     from bkctl.history.undo.statements import TableStatements, condition_of
     from bkctl.history.undo.steps import Conflict
     from bkctl.tidb.tablecodec import TablePart

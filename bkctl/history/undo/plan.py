@@ -23,10 +23,24 @@ from bkctl.history.model import FindsTransactions, History, OfStores, Version
 from bkctl.history.schemas import PhysicalTable, physical_tables
 from bkctl.history.scratch import require_scratch_space
 from bkctl.history.sources.omissions import Omissions
-from bkctl.history.undo import column_history, evidence, lookalikes, moves, table_writes
-from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED, ColumnChanges
-from bkctl.history.undo.constraints import Constraints, Reference, Token
-from bkctl.history.undo.counters import Counters
+from bkctl.history.undo.analysis import column_history, evidence, lookalikes, moves, table_writes
+from bkctl.history.undo.analysis.column_changes import (
+    CONVERTED,
+    NARROWED,
+    NOT_FILLED,
+    ColumnChanges,
+)
+from bkctl.history.undo.analysis.index_entries import ChangedIndexEntries
+from bkctl.history.undo.analysis.narrow_updates import NarrowUpdates
+from bkctl.history.undo.analysis.parent_locks import ParentLocks
+from bkctl.history.undo.analysis.restored import (
+    NOT_RESTORED,
+    describe_older_commits,
+    restored_until,
+)
+from bkctl.history.undo.analysis.survey import UndoRequest, by_name, references, survey
+from bkctl.history.undo.analysis.table_writes import RowWrite, TableWrites
+from bkctl.history.undo.analysis.whereabouts import Whereabouts
 from bkctl.history.undo.decide import (
     LOCKED_WHILE_ABSENT,
     MAYBE_MOVED,
@@ -37,27 +51,22 @@ from bkctl.history.undo.decide import (
     RowDecision,
     RowHistory,
 )
-from bkctl.history.undo.dependencies import (
+from bkctl.history.undo.execution.marks import marked_transactions
+from bkctl.history.undo.execution.reloads import RELOADS
+from bkctl.history.undo.rules.constraints import Constraints, Reference, Token
+from bkctl.history.undo.rules.counters import Counters
+from bkctl.history.undo.rules.dependencies import (
     CandidateRow,
     DecidedRow,
     Dependencies,
     DependencyResult,
     sole_reversal,
 )
-from bkctl.history.undo.index_entries import ChangedIndexEntries
-from bkctl.history.undo.live_table import LiveTables
-from bkctl.history.undo.marks import marked_transactions
-from bkctl.history.undo.narrow_updates import NarrowUpdates
-from bkctl.history.undo.parent_locks import ParentLocks
-from bkctl.history.undo.reloads import RELOADS
-from bkctl.history.undo.restored import NOT_RESTORED, describe_older_commits, restored_until
-from bkctl.history.undo.row_ids import has_substitutes
-from bkctl.history.undo.safeguards import Safeguards
+from bkctl.history.undo.rules.live_table import LiveTables
+from bkctl.history.undo.rules.row_ids import has_substitutes
+from bkctl.history.undo.rules.safeguards import Safeguards
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
 from bkctl.history.undo.steps import Action, Assumption, Conflict, LaterWrite, Step, UndoPlan
-from bkctl.history.undo.survey import UndoRequest, by_name, references, survey
-from bkctl.history.undo.table_writes import RowWrite, TableWrites
-from bkctl.history.undo.whereabouts import Whereabouts
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import SCHEMA_KEYS

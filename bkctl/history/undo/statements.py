@@ -21,10 +21,10 @@ from bkctl.export.formats.value_literals import INVALID_ENUM, NULL, for_any_zone
 from bkctl.history.changes import decoding
 from bkctl.history.schemas import Definition
 from bkctl.history.undo.accounts import AccountColumns
-from bkctl.history.undo.column_history import ColumnHistory
+from bkctl.history.undo.analysis.column_history import ColumnHistory
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.partial_indexes import is_covered
-from bkctl.history.undo.row_ids import row_id_of, substitute
+from bkctl.history.undo.rules.partial_indexes import is_covered
+from bkctl.history.undo.rules.row_ids import row_id_of, substitute
 from bkctl.history.undo.steps import Action, Step, Values
 from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Expressions, Literals
 from bkctl.tidb.rewrite.write_rules import UTC, exact_value

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from bkctl.history.scratch import Inserter
 from bkctl.history.sources.omissions import Omissions
 from bkctl.history.undo.accounts import AccountChange, ChangedAccounts
-from bkctl.history.undo.marks import MARK_SETTINGS
+from bkctl.history.undo.execution.marks import MARK_SETTINGS
 from bkctl.tidb.rewrite.write_rules import STRICT_MODE, TIDB_SETTINGS, UTC
 from bkctl.verdict.notice import Message
 

@@ -8,7 +8,7 @@ from itertools import chain, groupby, islice
 
 import msgspec
 
-from bkctl.history.undo.script import script
+from bkctl.history.undo.execution.script import script
 from bkctl.history.undo.steps import Conflict, UndoPlan
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import OutputRows, Page, print_json_lists

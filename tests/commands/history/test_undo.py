@@ -126,6 +126,8 @@ def test_all_or_nothing_prints_no_statement_if_there_is_a_conflict(shop):
 
 
 def test_a_plan_that_cannot_fit_is_refused_first(shop, monkeypatch):
-    monkeypatch.setattr("bkctl.history.undo.survey._plan_bytes", lambda before, after: 1 << 50)
+    monkeypatch.setattr(
+        "bkctl.history.undo.analysis.survey._plan_bytes", lambda before, after: 1 << 50
+    )
     outcome = undo(shop, "accident")
     assert (outcome.code, outcome.stdout, "plan is estimated at" in outcome.stderr) == (1, "", True)

@@ -10,7 +10,7 @@ from bkctl.codec.varint import encode_uvarint
 from bkctl.commands.history import undo as command
 from bkctl.errors import ClusterError, CorruptionError
 from bkctl.history.sources.remains import fetch_remaining
-from bkctl.history.undo import live_table
+from bkctl.history.undo.rules import live_table
 from bkctl.mvcc.format.keys import attach_raw_key, versioned_key
 from bkctl.mvcc.format.write import PUT
 from tests.support.console import bkctl

@@ -11,7 +11,7 @@ from bkctl.codec.tso import compose
 from bkctl.commands.history import undo as command
 from bkctl.commands.history.undo_unseen import require_later_writes
 from bkctl.errors import UsageError
-from bkctl.history.undo import live_table
+from bkctl.history.undo.rules import live_table
 from tests.history.undo.world import MemoryHistory
 from tests.sql_forms.watch import note
 from tests.support.console import bkctl

@@ -17,11 +17,11 @@ from bkctl.history.changes import read_changes
 from bkctl.history.model import Version
 from bkctl.history.output.rows import json_lines
 from bkctl.history.schemas import physical_tables
-from bkctl.history.undo.apply import UndoApplier
-from bkctl.history.undo.marks import MARK
+from bkctl.history.undo.analysis.survey import UndoRequest
+from bkctl.history.undo.execution.apply import UndoApplier
+from bkctl.history.undo.execution.marks import MARK
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from tests.history.random.tables import DATABASE, Column, Handle, Row, Table
 from tests.history.undo.world import MARK_KEY, MemoryHistory

@@ -8,9 +8,9 @@ import pytest
 from bkctl.history.changes import expect_rows
 from bkctl.history.schemas import physical_tables
 from bkctl.history.sources.log import _LogHistory, log_history
+from bkctl.history.undo.analysis.survey import UndoRequest
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.pitr.log.backup import open_log
 from bkctl.storage.local import LocalReader, LocalStorage
 from bkctl.tidb.tablecodec import row_of

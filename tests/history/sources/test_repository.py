@@ -10,7 +10,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.errors import DamagedBackupError, UsageError
 from bkctl.history.model import UNDO_MARK, KeyHistory, Version
 from bkctl.history.sources.backups import backup_history
-from bkctl.history.undo.marks import marked_transactions
+from bkctl.history.undo.execution.marks import marked_transactions
 from bkctl.repository.read import chain_records
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, TablePart, hash_range, table_prefix

@@ -4,7 +4,7 @@ import sqlite3
 
 import pytest
 
-from bkctl.history.undo.apply import UndoApplier
+from bkctl.history.undo.execution.apply import UndoApplier
 from bkctl.history.undo.steps import Action, Step, UndoPlan
 from bkctl.ui.reports import undo as reports
 from bkctl.user_data import private

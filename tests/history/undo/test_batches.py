@@ -12,12 +12,12 @@ import pytest
 from bkctl.codec.strings import ByteStrings
 from bkctl.export.formats.value_literals import bytes_literal, literals
 from bkctl.history import scratch
-from bkctl.history.undo import lookalikes, table_writes
 from bkctl.history.undo import plan as planning
-from bkctl.history.undo.constraints import HAS_CHILDREN
+from bkctl.history.undo.analysis import lookalikes, table_writes
 from bkctl.history.undo.decide import Author, RowHistory, Write
-from bkctl.history.undo.dependencies import sole_reversal
-from bkctl.history.undo.script import script
+from bkctl.history.undo.execution.script import script
+from bkctl.history.undo.rules.constraints import HAS_CHILDREN
+from bkctl.history.undo.rules.dependencies import sole_reversal
 from bkctl.history.undo.statements import TableStatements
 from bkctl.tidb.schema.table_info import PUBLIC, Column, FieldType, Name
 from bkctl.tidb.values.table_decoder import ColumnCells

@@ -8,12 +8,12 @@ import pytest
 
 from bkctl.export.formats.value_literals import bytes_literal, value_of
 from bkctl.history.model import Version
-from bkctl.history.undo.column_changes import CONVERTED, NARROWED, NOT_FILLED
-from bkctl.history.undo.column_history import same_value
-from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.analysis.column_changes import CONVERTED, NARROWED, NOT_FILLED
+from bkctl.history.undo.analysis.column_history import same_value
+from bkctl.history.undo.analysis.survey import UndoRequest
 from bkctl.history.undo.plan import plan_undo
+from bkctl.history.undo.rules.live_table import LiveTables
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info import (
     NOT_NULL,

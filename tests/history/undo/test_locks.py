@@ -8,7 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from bkctl.clients.sql import StatementRejectedError
-from bkctl.history.undo import apply, locks, steps
+from bkctl.history.undo import steps
+from bkctl.history.undo.execution import apply, locks
 from tests.history.undo.world import World
 
 CHILDREN = [(n, n % 3 + 1) for n in range(100, 700)]

@@ -12,12 +12,12 @@ import pytest
 
 from bkctl.errors import CorruptionError
 from bkctl.history.model import Version
-from bkctl.history.undo import narrow_updates, table_writes
-from bkctl.history.undo.narrow_updates import NarrowUpdates
+from bkctl.history.undo.analysis import narrow_updates, table_writes
+from bkctl.history.undo.analysis.narrow_updates import NarrowUpdates
+from bkctl.history.undo.analysis.survey import UndoRequest
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.statements import TableStatements
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info import PRIMARY
 from tests.history.undo.world import MemoryHistory, World

@@ -4,10 +4,10 @@ import contextlib
 
 import pytest
 
-from bkctl.history.undo import dependencies
-from bkctl.history.undo.partial_indexes import is_covered
-from bkctl.history.undo.safeguards import NEEDS_TIDB
-from bkctl.history.undo.script import script
+from bkctl.history.undo.execution.script import script
+from bkctl.history.undo.rules import dependencies
+from bkctl.history.undo.rules.partial_indexes import is_covered
+from bkctl.history.undo.rules.safeguards import NEEDS_TIDB
 from bkctl.tidb.schema.partial_indexes import parse_condition
 from bkctl.tidb.schema.table_info import read_model
 from bkctl.tidb.values import decode_column as kinds

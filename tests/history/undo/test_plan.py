@@ -6,8 +6,9 @@ import contextlib
 
 import pytest
 
-from bkctl.history.undo import constraints, decide, dependencies
-from bkctl.history.undo.script import script
+from bkctl.history.undo import decide
+from bkctl.history.undo.execution.script import script
+from bkctl.history.undo.rules import constraints, dependencies
 from tests.history.undo.world import World
 from tests.support.history.skip_reasons import reasons
 

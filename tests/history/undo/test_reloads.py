@@ -4,8 +4,8 @@ import sqlite3
 
 from bkctl.clients.sql import SqlServer
 from bkctl.errors import ClusterError
-from bkctl.history.undo import reloads
-from bkctl.history.undo.script import script
+from bkctl.history.undo.execution import reloads
+from bkctl.history.undo.execution.script import script
 from bkctl.history.undo.steps import UndoPlan
 from tests.sql_forms.watch import note
 

@@ -7,10 +7,10 @@ import pytest
 
 from bkctl.history.model import Version
 from bkctl.history.schemas import Definition, PhysicalTable, physical_tables
-from bkctl.history.undo.aftereffects import Expiry, describe_successor
-from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.safeguards import NEEDS_TIDB
-from bkctl.history.undo.script import script
+from bkctl.history.undo.analysis.index_entries import NOW, ChangedIndexEntries
+from bkctl.history.undo.execution.script import script
+from bkctl.history.undo.rules.aftereffects import Expiry, describe_successor
+from bkctl.history.undo.rules.safeguards import NEEDS_TIDB
 from bkctl.tidb.rewrite.write_rules import LENIENT_MODE
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.table_info import AUTO_INCREMENT, ON_UPDATE_NOW, PRIMARY

@@ -12,10 +12,10 @@ from itertools import count
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.codec.memcomparable import encode
 from bkctl.history.model import KeyHistory, Version
-from bkctl.history.undo.apply import UndoApplier
+from bkctl.history.undo.analysis.survey import UndoRequest
+from bkctl.history.undo.execution.apply import UndoApplier
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table, to_json
 from bkctl.tidb.schema.table_info import ON_UPDATE_NOW
 from bkctl.tidb.table_filter import TableFilter

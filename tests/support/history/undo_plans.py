@@ -4,9 +4,9 @@ import json
 import sqlite3
 
 from bkctl.history.model import Version
+from bkctl.history.undo.analysis.survey import UndoRequest
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.values import decode_column as kinds
 from tests.history.undo.world import MARK_KEY, MemoryHistory

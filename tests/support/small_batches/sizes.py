@@ -36,10 +36,10 @@ history.sources.cluster _BATCH _VALUE_BYTES:256 _MOST_SKIPPED
 history.sources.history_files _CHUNK_BYTES:256
 history.sources.write_records _MOST_RECORDS:2
 history.summary _MAX_PADDED
-history.undo.apply _SORTED_GROUPS
-history.undo.locks _GUARDS_AT_ONCE
-history.undo.lookalikes _MOST_FILTER_BYTES
-history.undo.narrow_updates _CELLS_AT_ONCE:64
+history.undo.execution.apply _SORTED_GROUPS
+history.undo.execution.locks _GUARDS_AT_ONCE
+history.undo.analysis.lookalikes _MOST_FILTER_BYTES
+history.undo.analysis.narrow_updates _CELLS_AT_ONCE:64
 history.undo.plan _BATCH_ROWS _BATCH_BYTES
 maintain.copy.backup _CHUNK:64
 maintain.copy.plan _CHUNK:64

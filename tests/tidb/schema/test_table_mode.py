@@ -8,9 +8,9 @@ import sqlite3
 import pytest
 
 from bkctl.history.model import Version
+from bkctl.history.undo.analysis.survey import UndoRequest
 from bkctl.history.undo.plan import plan_undo
 from bkctl.history.undo.steps import UndoPlan
-from bkctl.history.undo.survey import UndoRequest
 from bkctl.tidb.rewrite.compare_layout import change_between
 from bkctl.tidb.schema.meta_reader import DatabaseInfo, read_table
 from bkctl.tidb.schema.table_info_header import read_loader

@@ -28,10 +28,10 @@ reverted only together and only if nobody has written them since, in these cases
 from __future__ import annotations
 
 from bkctl.history.scratch import Inserter
-from bkctl.history.undo import evidence, lookalikes
+from bkctl.history.undo.analysis import evidence, lookalikes
+from bkctl.history.undo.analysis.evidence import MANY, digest
+from bkctl.history.undo.analysis.table_writes import TableWrites
 from bkctl.history.undo.decide import Author, differing, picker
-from bkctl.history.undo.evidence import MANY, digest
-from bkctl.history.undo.table_writes import TableWrites
 
 SCHEMA = """
     -- The transactions that can have moved rows. Of a plain one, only the lookalikes can have.

@@ -17,9 +17,9 @@ from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows
 from bkctl.history.model import History, Version
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.scratch import Inserter
+from bkctl.history.undo.analysis.narrow_updates import NarrowUpdates
 from bkctl.history.undo.decide import Author, Row, Write
-from bkctl.history.undo.narrow_updates import NarrowUpdates
-from bkctl.history.undo.row_ids import rows_by_original_id
+from bkctl.history.undo.rules.row_ids import rows_by_original_id
 from bkctl.history.undo.statements import TableStatements
 from bkctl.keys import NO_KEYS, KeySet
 

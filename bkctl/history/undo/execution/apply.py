@@ -25,12 +25,12 @@ from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, SqlTransaction, StatementRejectedError
 from bkctl.export.formats.value_literals import NULL, bytes_literal
-from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE
 from bkctl.history.undo.decide import INSERTED_AGAIN, ROW_CHANGED, ROW_DELETED
-from bkctl.history.undo.dependencies import DEPENDENT
-from bkctl.history.undo.locks import LockedError, UndoLocks, lock_of, running
-from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.multi_row import merged, merged_check, similar_steps
+from bkctl.history.undo.execution.locks import LockedError, UndoLocks, lock_of, running
+from bkctl.history.undo.execution.marks import MARK
+from bkctl.history.undo.execution.multi_row import merged, merged_check, similar_steps
+from bkctl.history.undo.rules.constraints import HAS_CHILDREN, PARENT_GONE
+from bkctl.history.undo.rules.dependencies import DEPENDENT
 from bkctl.history.undo.steps import (
     Action,
     Conflict,

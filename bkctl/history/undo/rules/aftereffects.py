@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from bkctl.export.formats.value_literals import NULL, for_utc
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.rules.live_table import LiveTables
 from bkctl.tidb.rewrite.expressions import Expressions, Literals
 from bkctl.tidb.schema.ddl import TIME_UNITS
 from bkctl.tidb.schema.table_info import TimeToLive

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from bkctl.codec.tso import format_ts
 from bkctl.history.model import History, OfStores
-from bkctl.history.undo.marks import mysql_tidb_ids
+from bkctl.history.undo.execution.marks import mysql_tidb_ids
 from bkctl.tidb.tablecodec import TablePart
 
 NOT_RESTORED = (

@@ -17,8 +17,8 @@ from operator import attrgetter, itemgetter
 
 from bkctl.codec.controls import CONTROL, escape_controls
 from bkctl.export.formats.value_literals import bytes_literal
-from bkctl.history.undo.marks import MARK
-from bkctl.history.undo.reloads import is_per_server
+from bkctl.history.undo.execution.marks import MARK
+from bkctl.history.undo.execution.reloads import is_per_server
 from bkctl.history.undo.steps import (
     RESET_SETTINGS,
     SESSION_SETTINGS,

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from bkctl.codec.strings import I64, U8, Mask
+from bkctl.history.undo.analysis.table_writes import RowWrite, TableWrites
 from bkctl.history.undo.decide import differing, picker
-from bkctl.history.undo.table_writes import RowWrite, TableWrites
 
 SCHEMA = """
     CREATE TABLE lookalikes (id INTEGER PRIMARY KEY);

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from bkctl.clients.sql import SqlTransaction, StatementRejectedError
-from bkctl.history.undo.multi_row import any_of, by_row
+from bkctl.history.undo.execution.multi_row import any_of, by_row
 from bkctl.history.undo.steps import RESET_SETTINGS, Action, Step
 from bkctl.user_data import private
 

@@ -20,8 +20,8 @@ import msgspec
 
 from bkctl.export.formats.value_literals import NULL
 from bkctl.history.scratch import Inserter
+from bkctl.history.undo.analysis.table_writes import TableWrites
 from bkctl.history.undo.decide import picker
-from bkctl.history.undo.table_writes import TableWrites
 
 MANY = 8
 """The number of rows from which equal values are not taken for a coincidence."""

@@ -11,11 +11,11 @@ from collections.abc import Iterable
 
 from bkctl.history.changes import ChangeBatch
 from bkctl.history.model import History, KeyHistory, OmitsLocks
-from bkctl.history.undo.constraints import Constraints, Role
+from bkctl.history.undo.analysis.index_entries import unique_entry
+from bkctl.history.undo.analysis.table_writes import TableWrites
 from bkctl.history.undo.decide import Row
-from bkctl.history.undo.index_entries import unique_entry
+from bkctl.history.undo.rules.constraints import Constraints, Role
 from bkctl.history.undo.statements import TableStatements, key_of
-from bkctl.history.undo.table_writes import TableWrites
 from bkctl.tidb.tablecodec import INDEX_SIZE
 
 _SCHEMA = """

@@ -14,8 +14,8 @@ from bkctl.clients.sql import SqlTransaction, StatementRejectedError
 from bkctl.export.formats.value_literals import for_utc
 from bkctl.export.formats.zone_conditions import OFFSETS, entry_conditions, zoned_places
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.live_table import LiveTables
+from bkctl.history.undo.analysis.index_entries import NOW, ChangedIndexEntries
+from bkctl.history.undo.rules.live_table import LiveTables
 from bkctl.history.undo.statements import TableStatements
 from bkctl.tidb.rewrite.expressions import UNKNOWN_VALUE, Literals
 from bkctl.tidb.rewrite.write_rules import UTC, survives_in

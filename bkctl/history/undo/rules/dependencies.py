@@ -18,8 +18,8 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.history.scratch import Inserter
-from bkctl.history.undo.constraints import HAS_CHILDREN, PARENT_GONE, Role, Token
 from bkctl.history.undo.decide import Row, RowDecision, Write
+from bkctl.history.undo.rules.constraints import HAS_CHILDREN, PARENT_GONE, Role, Token
 from bkctl.tidb.rewrite.write_rules import UTC
 
 DEPENDENT = "the row can be reverted only together with a row that has a conflict"

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from bkctl.export.formats.value_literals import NULL
 from bkctl.history.schemas import PhysicalTable
-from bkctl.history.undo.live_table import LiveTables
-from bkctl.history.undo.row_ids import substitute
+from bkctl.history.undo.rules.live_table import LiveTables
+from bkctl.history.undo.rules.row_ids import substitute
 from bkctl.tidb.rewrite.expressions import Literals
 from bkctl.tidb.schema.allocators import UNSHARDED_BITS, row_id_mask
 from bkctl.tidb.schema.table_info import UNSIGNED

@@ -8,16 +8,16 @@ from msgspec.structs import replace
 
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.sources.omissions import Omissions
-from bkctl.history.undo.aftereffects import Expiry
-from bkctl.history.undo.constraints import Constraints, Role
-from bkctl.history.undo.counters import Counters
+from bkctl.history.undo.analysis.index_entries import NOW, ChangedIndexEntries
 from bkctl.history.undo.decide import Row, RowDecision
-from bkctl.history.undo.dependencies import CandidateRow, DecidedRow
-from bkctl.history.undo.index_entries import NOW, ChangedIndexEntries
-from bkctl.history.undo.live_table import LiveTables
-from bkctl.history.undo.row_ids import row_id_of
+from bkctl.history.undo.rules.aftereffects import Expiry
+from bkctl.history.undo.rules.constraints import Constraints, Role
+from bkctl.history.undo.rules.counters import Counters
+from bkctl.history.undo.rules.dependencies import CandidateRow, DecidedRow
+from bkctl.history.undo.rules.live_table import LiveTables
+from bkctl.history.undo.rules.row_ids import row_id_of
+from bkctl.history.undo.rules.time_zones import Image, Reversal, ZoneEvidence, ZoneFinder
 from bkctl.history.undo.statements import TableStatements, condition_of, key_of
-from bkctl.history.undo.time_zones import Image, Reversal, ZoneEvidence, ZoneFinder
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.tidb.tablecodec import TablePart

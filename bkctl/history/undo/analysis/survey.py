@@ -11,10 +11,10 @@ from msgspec import Struct
 from bkctl.history.changes import changed_rows
 from bkctl.history.model import HasGaps, History, Version
 from bkctl.history.schemas import Definition, PhysicalTable
-from bkctl.history.undo.aftereffects import describe_successor
-from bkctl.history.undo.constraints import Reference
-from bkctl.history.undo.live_table import LiveTables
-from bkctl.history.undo.restored import describe_older_commits
+from bkctl.history.undo.analysis.restored import describe_older_commits
+from bkctl.history.undo.rules.aftereffects import describe_successor
+from bkctl.history.undo.rules.constraints import Reference
+from bkctl.history.undo.rules.live_table import LiveTables
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.partial_indexes import without_partial_indexes

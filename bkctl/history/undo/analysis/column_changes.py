@@ -9,9 +9,9 @@ import numpy as np
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.export.formats.value_literals import OLD_TYPE, value_of
+from bkctl.history.undo.analysis.table_writes import TableWrites
 from bkctl.history.undo.decide import Author, Row, RowDecision
-from bkctl.history.undo.dependencies import DecidedRow
-from bkctl.history.undo.table_writes import TableWrites
+from bkctl.history.undo.rules.dependencies import DecidedRow
 from bkctl.tidb.schema.table_info import Column
 from bkctl.tidb.values.column_fit import fits
 from bkctl.user_data import private

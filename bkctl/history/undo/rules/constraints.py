@@ -10,8 +10,8 @@ from functools import lru_cache
 from msgspec import Struct
 
 from bkctl.export.formats.value_literals import NULL
+from bkctl.history.undo.analysis.evidence import digest
 from bkctl.history.undo.decide import Row, picker
-from bkctl.history.undo.evidence import digest
 from bkctl.history.undo.statements import TableStatements, key_of
 from bkctl.history.undo.steps import Guard
 from bkctl.tidb.schema.ddl import quoted

@@ -1,0 +1,1 @@
+"""Finds out what the selected transactions did to rows, columns and tables."""

@@ -1,0 +1,1 @@
+"""Runs the statements of an undo, or writes them as a script."""

@@ -1,0 +1,1 @@
+"""Keeps the reverted rows valid under the constraints and settings of their tables."""
