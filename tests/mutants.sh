@@ -14,7 +14,7 @@ mutmut results --all true | sed 's/^ *//; s/:.*//' |
     only backup.pipeline 'scan_ranges|run_plan|_scan_again_as_partial|_as_partial|publish' |
     only maintain.copy.backup 'run|_claim_or_resume|_copy_.*|_is_already_copied|copy_file|_save' |
     only maintain.merge.merge 'merge|_claim_or_resume|_chain_hash|_meta' |
-    only restore.cluster.preflight 'check_empty|check_clock' |
+    only restore.cluster.checks.preflight 'check_empty|check_clock' |
     only restore.cluster.verify 'split_at_file_boundaries|run|_totals_from_backupmeta' |
     only restore.directory.target_dir 'check_target|publish' |
     only storage.durable 'make_directories|remove_files|write_temporary|move_into|copy_into|rename' |

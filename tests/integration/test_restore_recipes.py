@@ -29,7 +29,7 @@ _REPOSITORIES = r"local:///backups|/srv/backups|s3://backups/prod|\./rescued"
 KINDS = pytest.mark.parametrize(("kind", "filled"), [("whole", TABLES), ("manual", SHOP)])
 KILLED_AFTER_THE_LOAD = """
 import os
-from bkctl.restore.cluster.table_id_guard import TableIds
+from bkctl.restore.cluster.checks.table_id_guard import TableIds
 TableIds.check_again = lambda *_: os._exit(9)
 """
 

@@ -6,7 +6,7 @@ import pytest
 
 from bkctl.maintain.fetch.download import FetchSettings
 from bkctl.process import capacity
-from bkctl.restore.cluster.workers import worker_count
+from bkctl.restore.cluster.jobs.workers import worker_count
 
 V1 = "4:memory:/pod\n3:cpu,cpuacct:/pod\n"
 PERIOD = {"cpu,cpuacct/cpu.cfs_period_us": "100000"}

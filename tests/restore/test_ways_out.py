@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.commands.restore.sql_file import save_sql
-from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingStatus
+from bkctl.restore.cluster.for_tidb.pd_settings import Setting, SettingKind, SettingStatus
 from bkctl.restore.tidb.progress import TableProgress
 from bkctl.user_data import private
 from bkctl.verdict.notice import routine

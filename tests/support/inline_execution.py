@@ -160,7 +160,7 @@ class _Pool:
         if checks := sys.modules.get("bkctl.verify.jobs.worker"):
             checks._database.close()
             checks._storage, checks._replayed = checks.OpenedStorage(), checks._OpenedReplay()
-        if jobs := sys.modules.get("bkctl.restore.cluster.host_worker"):
+        if jobs := sys.modules.get("bkctl.restore.cluster.jobs.host_worker"):
             jobs._storage = jobs.OpenedStorage()
             jobs._connect.cache_clear()
             jobs._throttle.cache_clear()

@@ -19,7 +19,7 @@ from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.repository.read.lost_keys import Loss
-    from bkctl.restore.cluster.index_repair import RepairedTable, RepairReport
+    from bkctl.restore.cluster.for_tidb.index_repair import RepairedTable, RepairReport
     from bkctl.restore.left_sql import LeftSql
     from bkctl.restore.plan import RestorePlan, RestoreRequest
     from bkctl.ui.terminal.output import Page

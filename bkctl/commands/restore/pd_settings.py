@@ -8,7 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingsReport, SettingStatus
+from bkctl.restore.cluster.for_tidb.pd_settings import (
+    Setting,
+    SettingKind,
+    SettingsReport,
+    SettingStatus,
+)
 from bkctl.ui.terminal.output import Page
 from bkctl.user_data import private
 

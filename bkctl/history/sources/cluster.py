@@ -31,7 +31,7 @@ from bkctl.history.sources.time_range import limit_end
 from bkctl.history.sources.write_records import Batch, MvccRecords, key_histories, visible_pairs
 from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_PREFIX, MAX_TS, encode_ts, split_versioned
-from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
+from bkctl.restore.cluster.checks.table_id_guard import TIDB_KEYS
 from bkctl.security import Tls
 from bkctl.source.gc_check import parse_time
 from bkctl.source.gc_hold import GcHold

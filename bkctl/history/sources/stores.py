@@ -38,7 +38,7 @@ from bkctl.process.phases import phase
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.raft.stores import Stores
 from bkctl.repository.read.lost_keys import losses_within
-from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
+from bkctl.restore.cluster.checks.table_id_guard import TIDB_KEYS
 from bkctl.source.consistent_end import too_recent_error
 from bkctl.source.gc_check import check_has_history, latest_pairs, stored_safe_point
 from bkctl.source.gc_hold import GcHold

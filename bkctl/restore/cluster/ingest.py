@@ -16,8 +16,8 @@ from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.process import heartbeat
+from bkctl.restore.cluster.checks.preflight import Layout
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
-from bkctl.restore.cluster.preflight import Layout
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties

@@ -20,11 +20,11 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.maintain.fetch.download import FetchMethod, FileFetcher, PlannedFile
 from bkctl.process import bugs, heartbeat
 from bkctl.restore.cluster.changed_sums import ChangedSums
-from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.checks.space import Space, stored_size
+from bkctl.restore.cluster.jobs.host_worker import HostContext
+from bkctl.restore.cluster.jobs.workers import Workers, in_jobs
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
-from bkctl.restore.cluster.space import Space, stored_size
 from bkctl.restore.cluster.verify import Expected, ExpectedSource, ReadBack, read_with_copies
-from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.sst_check_and_build import OnRecords, validated
 from bkctl.verify.files.file import DEFAULT, Finding

@@ -9,8 +9,8 @@ from msgspec import Struct
 
 from bkctl.clients.ingest.importing import Guard, unguarded
 from bkctl.clients.tikv import StoreClient
+from bkctl.restore.cluster.checks.preflight import Layout
 from bkctl.restore.cluster.ingest import Loader, loader_for, throttle
-from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.plan import RestoreRequest
 from bkctl.security import Tls
 from bkctl.storage.url import StorageSpec

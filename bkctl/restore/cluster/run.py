@@ -46,22 +46,10 @@ from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import Commands, how_to_resume, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import Numbers, open_file_checkpoint
-from bkctl.restore.cluster.fencing import Fence
-from bkctl.restore.cluster.hosts import HostWork, choose_route
-from bkctl.restore.cluster.import_mode import undisturbed
-from bkctl.restore.cluster.index_repair import IndexRepair, RepairReport
-from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.ingest_hazards import check_ingestion, describe_bypassed
-from bkctl.restore.cluster.keyspaces import check_keyspaces
-from bkctl.restore.cluster.load import Group, in_groups, load_files
-from bkctl.restore.cluster.other_applications import warn_of_other_application
-from bkctl.restore.cluster.pd_settings import (
-    SettingsReport,
-    SettingsRestore,
-    SettingStatus,
-    read_settings,
-)
-from bkctl.restore.cluster.preflight import (
+from bkctl.restore.cluster.checks.ingest_hazards import check_ingestion, describe_bypassed
+from bkctl.restore.cluster.checks.keyspaces import check_keyspaces
+from bkctl.restore.cluster.checks.other_applications import warn_of_other_application
+from bkctl.restore.cluster.checks.preflight import (
     Layout,
     Reader,
     check_clock,
@@ -74,14 +62,26 @@ from bkctl.restore.cluster.preflight import (
     shares_keyspace,
     warn_of_unknown_release,
 )
-from bkctl.restore.cluster.queued_jobs import describe_queued_jobs
+from bkctl.restore.cluster.checks.space import Space, SpaceEstimate, stored_size
+from bkctl.restore.cluster.checks.table_id_guard import TableIds
+from bkctl.restore.cluster.for_tidb.index_repair import IndexRepair, RepairReport
+from bkctl.restore.cluster.for_tidb.pd_settings import (
+    SettingsReport,
+    SettingsRestore,
+    SettingStatus,
+    read_settings,
+)
+from bkctl.restore.cluster.for_tidb.queued_jobs import describe_queued_jobs
+from bkctl.restore.cluster.for_tidb.system_tables import MissingTables, describe_empty_tables
+from bkctl.restore.cluster.for_tidb.ttl import TtlSwitch
+from bkctl.restore.cluster.import_mode import undisturbed
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.jobs.fencing import Fence
+from bkctl.restore.cluster.jobs.hosts import HostWork, choose_route
+from bkctl.restore.cluster.jobs.workers import LocalWork, Workers, local_pool
+from bkctl.restore.cluster.load import Group, in_groups, load_files
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import Space, SpaceEstimate, stored_size
-from bkctl.restore.cluster.system_tables import MissingTables, describe_empty_tables
-from bkctl.restore.cluster.table_id_guard import TableIds
-from bkctl.restore.cluster.ttl import TtlSwitch
 from bkctl.restore.cluster.verify import VERIFYING, Compared, RangeDifference, ReadBack
-from bkctl.restore.cluster.workers import LocalWork, Workers, local_pool
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2

@@ -45,10 +45,10 @@ from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer, Exce
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import PairBatch, unexpired
 from bkctl.repository.read.repaired_chain import Replacement
-from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.checks.preflight import Layout, Reader
+from bkctl.restore.cluster.jobs.host_worker import HostContext
+from bkctl.restore.cluster.jobs.workers import Workers, in_jobs
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
-from bkctl.restore.cluster.preflight import Layout, Reader
-from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
 from bkctl.storage.base import Storage
 

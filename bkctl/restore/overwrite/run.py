@@ -43,19 +43,24 @@ from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired
-from bkctl.restore.cluster.ingest_hazards import (
+from bkctl.restore.cluster.checks.ingest_hazards import (
     Hazard,
     find_ingest_bug,
     find_unlisted,
     refuse_ingestion,
 )
-from bkctl.restore.cluster.keyspaces import check_keyspaces
+from bkctl.restore.cluster.checks.keyspaces import check_keyspaces
+from bkctl.restore.cluster.checks.other_applications import warn_of_other_application
+from bkctl.restore.cluster.checks.preflight import (
+    Layout,
+    Reader,
+    check_layout,
+    warn_of_unknown_release,
+)
+from bkctl.restore.cluster.checks.space import LOGGED_COPIES, Space
+from bkctl.restore.cluster.checks.subscribers import Subscribers, describe_bypass, find_subscribers
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
-from bkctl.restore.cluster.other_applications import warn_of_other_application
-from bkctl.restore.cluster.preflight import Layout, Reader, check_layout, warn_of_unknown_release
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import LOGGED_COPIES, Space
-from bkctl.restore.cluster.subscribers import Subscribers, describe_bypass, find_subscribers
 from bkctl.restore.cluster.verify import CLOCK_SKEW_SECONDS
 from bkctl.restore.overwrite.differences import Counts, differences
 from bkctl.restore.overwrite.foreign_keys import OrphanWatch

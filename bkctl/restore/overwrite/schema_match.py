@@ -15,8 +15,8 @@ from msgspec import Struct
 from bkctl.errors import Advice, ClusterError, UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.preflight import Reader
-from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, read_next_global_id
+from bkctl.restore.cluster.checks.preflight import Reader
+from bkctl.restore.cluster.checks.table_id_guard import TIDB_KEYS, read_next_global_id
 from bkctl.restore.overwrite.foreign_keys import Link, find_links
 from bkctl.restore.plan import RestoreRequest, to_export
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached

@@ -20,13 +20,13 @@ from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.table_key_ranges import databases_named_in
-from bkctl.restore.cluster.damaged_tables import (
+from bkctl.restore.cluster.checks.space import LOGGED_COPIES, stored_size
+from bkctl.restore.cluster.for_tidb.damaged_tables import (
     DamageFinder,
     TableDamage,
     describe_lost_definitions,
     describe_table_damage,
 )
-from bkctl.restore.cluster.space import LOGGED_COPIES, stored_size
 from bkctl.restore.plan import RestorePlan, RestoreRequest, to_export
 from bkctl.restore.tidb.omissions import (
     OmittedSettings,

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import Advice, UsageError
-from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.select_tables import ChosenTable, databases_of

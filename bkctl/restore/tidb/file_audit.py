@@ -35,7 +35,7 @@ from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding, Versio
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer, reporting_damage
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.repository.read.repaired_chain import RepairedChain, RepairedDir
-from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.jobs.host_worker import HostContext
 from bkctl.restore.cluster.verify import sums_of
 from bkctl.storage.base import NotFoundError, RandomReader, Storage
 

@@ -25,7 +25,7 @@ from bkctl.clients.sql import SqlClient
 from bkctl.codec.duration import parse_duration_ms
 from bkctl.codec.tso import parse_timestamp, physical_ms
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.model import Flashback, Flashbacks
 from bkctl.restore.tidb.select_tables import ChosenTable

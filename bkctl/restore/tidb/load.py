@@ -21,11 +21,11 @@ from bkctl.keys import KeyRange
 from bkctl.maintain.fetch.progress import Advance, RangeCounter
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
+from bkctl.restore.cluster.checks.preflight import Layout
+from bkctl.restore.cluster.checks.space import LOGGED_COPIES, Space
 from bkctl.restore.cluster.import_mode import undisturbed
-from bkctl.restore.cluster.preflight import Layout
+from bkctl.restore.cluster.jobs.workers import Workers, in_jobs
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import LOGGED_COPIES, Space
-from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.entry_targets import TargetHasher

@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from bkctl.codec.size import format_size
 from bkctl.keys import KeyRange, KeySet
-from bkctl.restore.cluster.ingest_hazards import Hazard, refuse_ingestion
-from bkctl.restore.cluster.subscribers import (
+from bkctl.restore.cluster.checks.ingest_hazards import Hazard, refuse_ingestion
+from bkctl.restore.cluster.checks.subscribers import (
     ALL_TABLES,
     LogTask,
     Subscriber,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from bkctl.clients.release import oldest_version
 from bkctl.clients.tikv import StoreClient
 from bkctl.restore.cluster.checkpoint import Checkpoint
-from bkctl.restore.cluster.subscribers import ALL_TABLES, LogTask
+from bkctl.restore.cluster.checks.subscribers import ALL_TABLES, LogTask
 from bkctl.restore.into_log.record import LogRecord, RangeCopy, RecordId
 from bkctl.restore.into_log.task_storage import TaskStorageFinder, check_writable
 from bkctl.restore.tidb.backed_up_tables import physical_ids

@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from bkctl.clients.sql import SqlServer
 from bkctl.remote.read_place import ReadPlace
+from bkctl.restore.cluster.checks.space import SpaceEstimate
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import SpaceEstimate
 from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.plan import RestorePlan
 from bkctl.storage.spec import StorageSpec

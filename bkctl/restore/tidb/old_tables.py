@@ -16,7 +16,7 @@ from functools import cache, cached_property
 from msgspec import Struct
 
 from bkctl.clients.pd import PdClient
-from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.tidb.create_tables import MAX_NAME, folded, name_while_loading
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.references import Reference, references_of

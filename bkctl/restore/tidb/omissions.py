@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from bkctl.errors import CorruptionError
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in
-from bkctl.restore.cluster.system_tables import UNREADABLE, has_accounts
+from bkctl.restore.cluster.for_tidb.system_tables import UNREADABLE, has_accounts
 from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.base import DeniedError, NotFoundError, UnreadableFileError
 from bkctl.tidb.row.decode import text_in_row

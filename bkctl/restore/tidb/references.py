@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, StatementRejectedError
-from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.tidb.create_tables import NewTables, folded
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.restore.tidb.model import Orphans

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.errors import UsageError
-from bkctl.restore.cluster.subscribers import Changefeed
+from bkctl.restore.cluster.checks.subscribers import Changefeed
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb import carry_over
 from bkctl.restore.tidb.create_tables import STAMPS, NewTables, folded, read_tables

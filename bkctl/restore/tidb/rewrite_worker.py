@@ -10,7 +10,7 @@ from msgspec import Struct
 from bkctl.process import bugs, heartbeat
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.jobs.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.tidb.entry_targets import TargetHasher, TargetSums

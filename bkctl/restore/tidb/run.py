@@ -37,14 +37,18 @@ from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.table_key_ranges import is_excluded
 from bkctl.restore.cluster.advice import how_to_resume, selection_of, warn_of_stopped_stores
 from bkctl.restore.cluster.checkpoint import CheckpointSubject, open_checkpoint
-from bkctl.restore.cluster.fencing import Fence
-from bkctl.restore.cluster.hosts import HostWork, choose_route
-from bkctl.restore.cluster.ingest_hazards import find_ingest_bug, find_unlisted
-from bkctl.restore.cluster.preflight import check_layout, choose_split_keys, warn_of_unknown_release
-from bkctl.restore.cluster.space import Space
-from bkctl.restore.cluster.subscribers import find_subscribers
+from bkctl.restore.cluster.checks.ingest_hazards import find_ingest_bug, find_unlisted
+from bkctl.restore.cluster.checks.preflight import (
+    check_layout,
+    choose_split_keys,
+    warn_of_unknown_release,
+)
+from bkctl.restore.cluster.checks.space import Space
+from bkctl.restore.cluster.checks.subscribers import find_subscribers
+from bkctl.restore.cluster.jobs.fencing import Fence
+from bkctl.restore.cluster.jobs.hosts import HostWork, choose_route
+from bkctl.restore.cluster.jobs.workers import LocalWork, local_pool
 from bkctl.restore.cluster.verify import VERIFYING
-from bkctl.restore.cluster.workers import LocalWork, local_pool
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.plan import RestorePlan, planning
 from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 
 from bkctl.clients.pd import StoreInfo
-from bkctl.restore.cluster.pd_settings import AFFINITY_LIMIT, describe_unmatched
+from bkctl.restore.cluster.for_tidb.pd_settings import AFFINITY_LIMIT, describe_unmatched
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.create_tables import folded
 from bkctl.restore.tidb.omissions import OmittedSettings

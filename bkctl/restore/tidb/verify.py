@@ -37,9 +37,9 @@ from bkctl.process.phases import phase
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, Excerpts
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.cluster.host_worker import HostContext
+from bkctl.restore.cluster.jobs.host_worker import HostContext
+from bkctl.restore.cluster.jobs.workers import Workers, in_jobs
 from bkctl.restore.cluster.verify import VERIFYING, sums_of
-from bkctl.restore.cluster.workers import Workers, in_jobs
 from bkctl.restore.plan import RestoreRequest
 from bkctl.restore.tidb.file_audit import FileCheck, Reading, audited, check_files, unproven_files
 from bkctl.tidb.rewrite.rename_rules import TableName

@@ -17,8 +17,9 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.cluster import preflight, verify
-from bkctl.restore.cluster.preflight import Layout, check_clock, check_empty
+from bkctl.restore.cluster import verify
+from bkctl.restore.cluster.checks import preflight
+from bkctl.restore.cluster.checks.preflight import Layout, check_clock, check_empty
 from bkctl.restore.cluster.verify import RangeDifference
 from bkctl.restore.plan import RestoreRequest
 

@@ -14,8 +14,8 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto import kvrpcpb_pb2
 from bkctl.errors import ClusterError
 from bkctl.keys import ALL_KEYS
-from bkctl.restore.cluster.ingest_hazards import _has_data
-from bkctl.restore.cluster.preflight import Layout
+from bkctl.restore.cluster.checks.ingest_hazards import _has_data
+from bkctl.restore.cluster.checks.preflight import Layout
 from bkctl.restore.cluster.run import _ClusterRestore
 from bkctl.tidb.tablecodec import string_key
 from tests.support.console import bkctl

@@ -21,9 +21,9 @@ from bkctl.remote.topology.executor import RemoteCluster, topology_executor
 from bkctl.remote.topology.login import Login
 from bkctl.remote.topology.topology_file import read_topology
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.restore.cluster import workers as host_work
-from bkctl.restore.cluster.host_worker import HostJob, Target, check_target, run_host_job
-from bkctl.restore.cluster.workers import in_jobs
+from bkctl.restore.cluster.jobs import workers as host_work
+from bkctl.restore.cluster.jobs.host_worker import HostJob, Target, check_target, run_host_job
+from bkctl.restore.cluster.jobs.workers import in_jobs
 from bkctl.restore.tidb.load import LAYOUT
 from bkctl.security import SentTls, Tls
 from bkctl.storage.local import LocalStorage

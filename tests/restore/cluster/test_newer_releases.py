@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.release import Version
-from bkctl.restore.cluster.downgrade import check_downgrade
+from bkctl.restore.cluster.checks.downgrade import check_downgrade
 from bkctl.tidb.tablecodec import string_key
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Overrule

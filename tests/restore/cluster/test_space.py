@@ -8,8 +8,8 @@ from bkctl.clients.pd import PdClient
 from bkctl.clients.pd_http.store_states import read_size
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
+from bkctl.restore.cluster.checks.space import Space
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.space import Space
 from tests.restore.into_cluster import restore
 from tests.support.fake_cluster import web
 from tests.support.fake_cluster.cluster import Cluster
@@ -47,7 +47,7 @@ def test_one_full_store_matters_only_if_it_needs_a_replica(archive, tmp_path, av
 def test_a_restore_stops_above_the_reserve_and_is_resumed(
     archive, tmp_path, available, monkeypatch
 ):
-    monkeypatch.setattr("bkctl.restore.cluster.space._POLL_SECONDS", 0)
+    monkeypatch.setattr("bkctl.restore.cluster.checks.space._POLL_SECONDS", 0)
     with Cluster(tmp_path, stores=1) as cluster:
         available[1] = lambda: 60 << 30 if cluster.contents() else CAPACITY
         done = restore(archive, cluster, tmp_path, "--into-nonempty", "--jobs", 1)

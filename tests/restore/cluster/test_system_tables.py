@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.repository.read.chain_reader import open_chain
-from bkctl.restore.cluster.system_tables import has_accounts
+from bkctl.restore.cluster.for_tidb.system_tables import has_accounts
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart, table_prefix

@@ -9,8 +9,8 @@ import pytest
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
 from bkctl.repository.read.chain_reader import BackupChoice
-from bkctl.restore.cluster.preflight import Layout
-from bkctl.restore.cluster.table_id_guard import TableIds
+from bkctl.restore.cluster.checks.preflight import Layout
+from bkctl.restore.cluster.checks.table_id_guard import TableIds
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
 from bkctl.storage.url import open_storage, parse_storage
 from examples.tikv_store import TikvStore

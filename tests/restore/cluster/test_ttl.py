@@ -9,7 +9,7 @@ import pytest
 
 from bkctl.commands.restore import pd_settings
 from bkctl.errors import ClusterError
-from bkctl.restore.cluster.ttl import TtlSwitch
+from bkctl.restore.cluster.for_tidb.ttl import TtlSwitch
 from tests.restore.into_cluster import Archive, restore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster

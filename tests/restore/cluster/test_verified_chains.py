@@ -6,8 +6,8 @@ import pytest
 
 from bkctl.codec.cipher import make_cipher
 from bkctl.errors import ClusterError
+from bkctl.restore.cluster.checks.table_id_guard import TableIds
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.table_id_guard import TableIds
 from bkctl.restore.cluster.verify import ExpectedSource
 from examples.tikv_store import TikvStore
 from tests.restore.into_cluster import Archive, restore

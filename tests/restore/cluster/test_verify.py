@@ -14,8 +14,8 @@ from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError
+from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.preflight import Reader
 from bkctl.restore.cluster.verify import ExpectedSource, ReadBack
 from bkctl.restore.overwrite.run import _OverwriteRun
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2

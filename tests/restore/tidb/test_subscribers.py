@@ -339,6 +339,6 @@ def test_unknown_safe_points_do_not_prevent_a_restore(site, monkeypatch):
     def refuse(*args):
         raise UsageError("PD answered with 500")
 
-    monkeypatch.setattr("bkctl.restore.cluster.ingest_hazards.fetch_gc_services", refuse)
+    monkeypatch.setattr("bkctl.restore.cluster.checks.ingest_hazards.fetch_gc_services", refuse)
     site.assert_exact(site.restore())
     assert site.ingested == []

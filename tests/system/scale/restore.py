@@ -33,9 +33,9 @@ from bkctl.remote.dask.host_pool import HostPool
 from bkctl.remote.dask.messages import Parcel
 from bkctl.remote.dask.scheduler import DaskWorker
 from bkctl.repository.read.chain_reader import BackupChoice
-from bkctl.restore.cluster.hosts import HostWork
+from bkctl.restore.cluster.checks.preflight import Layout, choose_split_keys
+from bkctl.restore.cluster.jobs.hosts import HostWork
 from bkctl.restore.cluster.load import in_groups, load_files
-from bkctl.restore.cluster.preflight import Layout, choose_split_keys
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestoreRequest, make_restore_plan
 from bkctl.storage.base import ObjectInfo

@@ -17,7 +17,7 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.keyspace import Keyspace, non_default_keys
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.preflight import Reader
+from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.verdict.notice import Notify

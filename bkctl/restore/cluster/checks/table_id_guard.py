@@ -23,7 +23,7 @@ from bkctl.repository.catalog.listing import open_backup
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.chain_damage import keys_of
-from bkctl.restore.cluster.preflight import Layout, Reader
+from bkctl.restore.cluster.checks.preflight import Layout, Reader
 from bkctl.restore.plan import RestorePlan, to_export
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.meta_reader import SchemaReader

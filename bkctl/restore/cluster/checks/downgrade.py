@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from bkctl.clients.release import Version, format_version
 from bkctl.errors import UsageError
-from bkctl.restore.cluster.bootstrap import earliest_release
+from bkctl.restore.cluster.for_tidb.bootstrap import earliest_release
 from bkctl.tidb.schema.meta_reader import Document, Records, SchemaReader, objects_in
 from bkctl.tidb.schema.table_info_header import CONDITION, CONDITION_IN_8_5
 from bkctl.user_data import private

@@ -24,7 +24,7 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.write import DELETE, PUT, parse_write
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.cluster.bootstrap import BOOTSTRAP_KEY
+from bkctl.restore.cluster.for_tidb.bootstrap import BOOTSTRAP_KEY
 from bkctl.restore.plan import RestorePlan
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V2
 from bkctl.tidb.schema.restore_marks import mark_range, unfinished_mark

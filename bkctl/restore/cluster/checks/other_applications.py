@@ -13,7 +13,7 @@ from bkctl.errors import CorruptionError
 from bkctl.keys import KeySet
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.restore.cluster.table_id_guard import TIDB_KEYS
+from bkctl.restore.cluster.checks.table_id_guard import TIDB_KEYS
 from bkctl.storage.base import NotFoundError
 from bkctl.verdict.notice import Notify
 

@@ -18,9 +18,8 @@ from bkctl.clients.tikv import StoreClient
 from bkctl.codec.proto.kvrpcpb_pb2 import ScanRequest
 from bkctl.errors import UsageError
 from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
-from bkctl.restore.cluster.preflight import Layout, Reader, has_other_data
-from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.subscribers import (
+from bkctl.restore.cluster.checks.preflight import Layout, Reader, has_other_data
+from bkctl.restore.cluster.checks.subscribers import (
     LogTask,
     Subscriber,
     Subscribers,
@@ -28,7 +27,8 @@ from bkctl.restore.cluster.subscribers import (
     find_raw_changefeeds,
     find_subscribers,
 )
-from bkctl.restore.cluster.table_id_guard import TIDB_KEYS, TableIds
+from bkctl.restore.cluster.checks.table_id_guard import TIDB_KEYS, TableIds
+from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.restore_marks import mark_range
 from bkctl.verdict.decision import Verdict, way_out

@@ -22,12 +22,12 @@ from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
+from bkctl.restore.cluster.checks.preflight import Layout, Reader
+from bkctl.restore.cluster.checks.table_id_guard import read_next_global_id
+from bkctl.restore.cluster.for_tidb.pd_settings import Setting, SettingKind, SettingStatus
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
-from bkctl.restore.cluster.pd_settings import Setting, SettingKind, SettingStatus
-from bkctl.restore.cluster.preflight import Layout, Reader
 from bkctl.restore.cluster.request import ClusterRequest
-from bkctl.restore.cluster.table_id_guard import read_next_global_id
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.settings.ttl_tables import TtlTable, read_ttl_tables
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END

@@ -16,15 +16,15 @@ from bkctl.process.pool import Emitted
 from bkctl.remote.dask.messages import Refused
 from bkctl.remote.read_place import ReadPlace
 from bkctl.remote.topology.backup_hosts import chain_samples
-from bkctl.restore.cluster.fencing import Fence, writable_until
-from bkctl.restore.cluster.host_worker import (
+from bkctl.restore.cluster.checks.preflight import Layout
+from bkctl.restore.cluster.jobs.fencing import Fence, writable_until
+from bkctl.restore.cluster.jobs.host_worker import (
     HostContext,
     HostJob,
     Target,
     check_target,
     run_host_job,
 )
-from bkctl.restore.cluster.preflight import Layout
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.plan import RestorePlan
 from bkctl.security import SentTls

@@ -21,8 +21,8 @@ from bkctl.process import heartbeat
 from bkctl.process.folders import PrivateFolder
 from bkctl.process.shortage import describe_failure
 from bkctl.remote.dask.messages import Refused
+from bkctl.restore.cluster.checks.preflight import Layout
 from bkctl.restore.cluster.ingest import Loader, loader_for, throttle
-from bkctl.restore.cluster.preflight import Layout
 from bkctl.security import Tls
 from bkctl.storage.base import Storage
 from bkctl.storage.url import OpenedStorage, StorageSpec

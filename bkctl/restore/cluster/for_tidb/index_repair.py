@@ -21,7 +21,7 @@ from bkctl.repository.read.chain_damage import keys_of
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.repository.read.table_key_ranges import tables_named_in
-from bkctl.restore.cluster.damaged_tables import (
+from bkctl.restore.cluster.for_tidb.damaged_tables import (
     DamageFinder,
     TableDamage,
     describe_lost_definitions,

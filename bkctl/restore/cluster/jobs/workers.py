@@ -24,8 +24,8 @@ from bkctl.process.job_loop import JobLoop
 from bkctl.process.pool import WorkerPool
 from bkctl.process.processes import can_fork
 from bkctl.remote.dask.messages import Refused
-from bkctl.restore.cluster.host_worker import HostContext, HostJob, Target, run_host_job
-from bkctl.restore.cluster.preflight import Layout
+from bkctl.restore.cluster.checks.preflight import Layout
+from bkctl.restore.cluster.jobs.host_worker import HostContext, HostJob, Target, run_host_job
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.storage.url import load_backend
 

@@ -28,8 +28,8 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
-from bkctl.restore.cluster.bootstrap import has_other_cluster_id, read_bootstrap_version
-from bkctl.restore.cluster.downgrade import check_downgrade
+from bkctl.restore.cluster.checks.downgrade import check_downgrade
+from bkctl.restore.cluster.for_tidb.bootstrap import has_other_cluster_id, read_bootstrap_version
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.left_sql import LeftSql, Phase

@@ -1,0 +1,1 @@
+"""Finds out whether a cluster can take a backup without harm."""

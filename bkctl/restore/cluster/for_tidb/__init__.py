@@ -1,0 +1,1 @@
+"""Makes a restored cluster usable for TiDB."""

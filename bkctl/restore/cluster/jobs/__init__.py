@@ -1,0 +1,1 @@
+"""Runs the jobs of a restore in workers, here or on the hosts."""
