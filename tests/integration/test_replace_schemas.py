@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.clients.sql import SqlClient, SqlServer, StatementRejectedError
 from bkctl.errors import ClusterError
-from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
+from bkctl.restore.tidb.objects.publish_tables import enforces_foreign_keys
 from bkctl.restore.tidb.session import RestoreSession
 from examples.tikv_store import TikvStore
 from tests.corpus.unistore import copy_commits, new_commits, unistore

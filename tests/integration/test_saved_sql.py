@@ -15,8 +15,8 @@ from bkctl.clients.sql import SqlClient, SqlServer
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.restore.left_sql import write_script
 from bkctl.restore.plan import RestoreRequest, planning
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables
-from bkctl.restore.tidb.settings_sql import SettingsSql
+from bkctl.restore.tidb.objects.backed_up_tables import BackedUpTables
+from bkctl.restore.tidb.settings.settings_sql import SettingsSql
 from bkctl.storage.url import parse_storage
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.tidb.schema.ddl import create_statement, quoted

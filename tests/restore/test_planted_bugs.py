@@ -9,9 +9,10 @@ from bkctl.keys import NO_KEYS, KeyRange
 from bkctl.restore import plan
 from bkctl.restore.cluster import load
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.tidb import backed_up_tables, rewrite_worker
-from bkctl.restore.tidb import load as table_load
-from bkctl.restore.tidb import verify as table_verify
+from bkctl.restore.tidb.loading import load as table_load
+from bkctl.restore.tidb.loading import rewrite_worker
+from bkctl.restore.tidb.loading import verify as table_verify
+from bkctl.restore.tidb.objects import backed_up_tables
 from bkctl.tidb.rewrite import id_mapping
 from bkctl.tidb.rewrite.rewrite_rows import RowIds
 from examples.make_store import END_TS, MID_TS

@@ -6,9 +6,10 @@ from unittest.mock import Mock
 from bkctl.history.undo.execution.locks import LOCK_SETTINGS
 from bkctl.history.undo.execution.reloads import RELOADS
 from bkctl.history.undo.rules.live_table import LiveTables
-from bkctl.restore.tidb import flashback, next_ids, publish_tables
+from bkctl.restore.tidb import flashback
+from bkctl.restore.tidb.objects import next_ids, publish_tables
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.put_back import PutBack
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.accounts.model import Account, AccountName, Grant
 from bkctl.tidb.accounts.statements import privilege_steps
 from bkctl.tidb.schema.table_info import read_model

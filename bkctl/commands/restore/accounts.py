@@ -70,7 +70,7 @@ def check_account_options(ctx: typer.Context, options: RestoreOptions) -> None:
 
 def without_system_tables(rules: list[str]) -> list[str] | None:
     """Return --filter so that `*.*` selects what a restore without any filter does."""
-    from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM
+    from bkctl.restore.tidb.objects.select_tables import ALL_BUT_SYSTEM
 
     if rules == ["*.*"]:
         return None

@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.left_sql import LeftSql, Phase
-from bkctl.restore.tidb.create_tables import NewTables
-from bkctl.restore.tidb.next_ids import raise_counters, with_ids_in_use
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.next_ids import raise_counters, with_ids_in_use
+from bkctl.restore.tidb.objects.references import Reference, above_children
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
-from bkctl.restore.tidb.references import Reference, above_children
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import LimitError, RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import UTC, WriteRules, describe_full_counter

@@ -26,9 +26,9 @@ from bkctl.codec.duration import parse_duration_ms
 from bkctl.codec.tso import parse_timestamp, physical_ms
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.restore.cluster.checks.preflight import Reader
-from bkctl.restore.tidb.load import LAYOUT
+from bkctl.restore.tidb.loading.load import LAYOUT
 from bkctl.restore.tidb.model import Flashback, Flashbacks
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.ddl_jobs import DROP_SCHEMA, DROP_TABLE, RECOVER_TABLE, TRUNCATE_TABLE

@@ -16,11 +16,11 @@ from bkctl.restore.cluster.checks.subscribers import (
     Subscribers,
     describe_bypass,
 )
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables, physical_ids
-from bkctl.restore.tidb.create_tables import NewTables
-from bkctl.restore.tidb.log_copies import LogCopies
+from bkctl.restore.tidb.loading.log_copies import LogCopies
+from bkctl.restore.tidb.objects.backed_up_tables import BackedUpTables, physical_ids
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import Stage, TableProgress
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.tablecodec import TablePart

@@ -22,10 +22,10 @@ from bkctl.keys import KeyRange
 from bkctl.restore.cluster.checkpoint import Numbers
 from bkctl.restore.into_log.record import RecordId
 from bkctl.restore.left_sql import LeftSql
-from bkctl.restore.tidb.entry_targets import TargetSums
-from bkctl.restore.tidb.load import slice_starts
-from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.loading.entry_targets import TargetSums
+from bkctl.restore.tidb.loading.load import slice_starts
+from bkctl.restore.tidb.loading.rewrite_worker import Slice, SliceTotals
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Column, Name, Table
 from bkctl.user_data import unmarked

@@ -17,10 +17,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from bkctl.clients.sql import StatementRejectedError
-from bkctl.restore.tidb.backed_up_tables import physical_ids
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.backed_up_tables import physical_ids
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.session import LimitError, RestoreSession
-from bkctl.restore.tidb.ttl import set_ttl
+from bkctl.restore.tidb.settings.ttl import set_ttl
 from bkctl.tidb.rewrite.expressions import Expressions
 from bkctl.tidb.rewrite.write_rules import (
     FROM_UTC,

@@ -24,10 +24,12 @@ from bkctl.mvcc.format.write import DELETE, PUT
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.tidb.complete_tables import changing_indexes
-from bkctl.restore.tidb.create_tables import NewTables
-from bkctl.restore.tidb.load import PartToLoad, TableLoader
-from bkctl.restore.tidb.log_copies import LogCopies
-from bkctl.restore.tidb.next_ids import find_low_counters
+from bkctl.restore.tidb.loading.load import PartToLoad, TableLoader
+from bkctl.restore.tidb.loading.log_copies import LogCopies
+from bkctl.restore.tidb.loading.rewrite_worker import Slice, SliceTotals
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.next_ids import find_low_counters
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import (
     Progress,
     Slicing,
@@ -35,8 +37,6 @@ from bkctl.restore.tidb.progress import (
     TableProgress,
     definition_digest,
 )
-from bkctl.restore.tidb.rewrite_worker import Slice, SliceTotals
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.ddl import create_statement, quoted

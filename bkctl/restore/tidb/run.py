@@ -51,17 +51,36 @@ from bkctl.restore.cluster.jobs.workers import LocalWork, local_pool
 from bkctl.restore.cluster.verify import VERIFYING
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.plan import RestorePlan, planning
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables, KnownSizes, TableSize, physical_ids
-from bkctl.restore.tidb.check_constraints import require_checks
 from bkctl.restore.tidb.complete_tables import TableCompleter
-from bkctl.restore.tidb.create_tables import NewTables, folded, has_other_tables, read_tables
 from bkctl.restore.tidb.flashback import find_flashbacks
-from bkctl.restore.tidb.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.load_methods import LoadMethods
-from bkctl.restore.tidb.log_copies import LogCopies
+from bkctl.restore.tidb.loading.load import LAYOUT, TableLoader
+from bkctl.restore.tidb.loading.log_copies import LogCopies
+from bkctl.restore.tidb.loading.verify import TableVerifier
 from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
-from bkctl.restore.tidb.next_ids import find_low_counters
-from bkctl.restore.tidb.privileges import check_grants
+from bkctl.restore.tidb.objects.backed_up_tables import (
+    BackedUpTables,
+    KnownSizes,
+    TableSize,
+    physical_ids,
+)
+from bkctl.restore.tidb.objects.check_constraints import require_checks
+from bkctl.restore.tidb.objects.create_tables import (
+    NewTables,
+    folded,
+    has_other_tables,
+    read_tables,
+)
+from bkctl.restore.tidb.objects.next_ids import find_low_counters
+from bkctl.restore.tidb.objects.privileges import check_grants
+from bkctl.restore.tidb.objects.publish_tables import describe_lost_checks, publish
+from bkctl.restore.tidb.objects.references import (
+    Reference,
+    count_orphans,
+    find_live_children,
+    references_to_live_parents,
+)
+from bkctl.restore.tidb.objects.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.progress import (
     Progress,
     Slicing,
@@ -71,23 +90,14 @@ from bkctl.restore.tidb.progress import (
     json_digest,
     restore_digest,
 )
-from bkctl.restore.tidb.publish_tables import describe_lost_checks, publish
 from bkctl.restore.tidb.put_back import PutBack
-from bkctl.restore.tidb.references import (
-    Reference,
-    count_orphans,
-    find_live_children,
-    references_to_live_parents,
-)
-from bkctl.restore.tidb.replace_tables import Replacer
+from bkctl.restore.tidb.replacing.replace_tables import Replacer
+from bkctl.restore.tidb.replacing.run_lease import showing_life
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
-from bkctl.restore.tidb.run_lease import showing_life
-from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
-from bkctl.restore.tidb.set_statistics import set_statistics
-from bkctl.restore.tidb.settings_sql import SettingsSql
-from bkctl.restore.tidb.ttl import enable_ttl, set_ttl
-from bkctl.restore.tidb.verify import TableVerifier
+from bkctl.restore.tidb.settings.set_statistics import set_statistics
+from bkctl.restore.tidb.settings.settings_sql import SettingsSql
+from bkctl.restore.tidb.settings.ttl import enable_ttl, set_ttl
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name

@@ -13,7 +13,7 @@ from bkctl.codec.proto.kvrpcpb_pb2 import Mutation, Op, PrewriteRequest, Prewrit
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import ClusterError
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.tidb.insert import insert
+from bkctl.restore.tidb.loading.insert import insert
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault
 from tests.support.fake_cluster.records import Lock, encode_key

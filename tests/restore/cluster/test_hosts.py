@@ -24,7 +24,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.restore.cluster.jobs import workers as host_work
 from bkctl.restore.cluster.jobs.host_worker import HostJob, Target, check_target, run_host_job
 from bkctl.restore.cluster.jobs.workers import in_jobs
-from bkctl.restore.tidb.load import LAYOUT
+from bkctl.restore.tidb.loading.load import LAYOUT
 from bkctl.security import SentTls, Tls
 from bkctl.storage.local import LocalStorage
 from bkctl.store.datadir.store_ident import API_V1, API_V1TTL, API_V2

@@ -15,9 +15,9 @@ from bkctl.keys import KeyRange
 from bkctl.repository.read.chain_damage import ChainDamage
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.repository.read.lost_keys import Loss
-from bkctl.restore.tidb import copy_statistics
-from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
-from bkctl.restore.tidb.saved_statistics import COLUMNS, KEY, SavedStatistics
+from bkctl.restore.tidb.settings import copy_statistics
+from bkctl.restore.tidb.settings.copy_statistics import StatisticsCopier, StatisticsCopy
+from bkctl.restore.tidb.settings.saved_statistics import COLUMNS, KEY, SavedStatistics
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.table_info import read_model
 from bkctl.tidb.tablecodec import TablePart

@@ -7,9 +7,9 @@ from typing import Any, cast
 import pytest
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
-from bkctl.restore.tidb.create_tables import NewTables
-from bkctl.restore.tidb.publish_tables import publish
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.publish_tables import publish
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.tidb.rewrite.compare_created import losses
 from bkctl.tidb.schema.table_info import Table, read_model
 from tests.sql_forms.watch import note

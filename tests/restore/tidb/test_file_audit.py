@@ -13,7 +13,7 @@ from bkctl.repository.read import backup_reader
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore import plan
-from bkctl.restore.tidb.file_audit import FileCheck, Reading, _is_newest, audited
+from bkctl.restore.tidb.loading.file_audit import FileCheck, Reading, _is_newest, audited
 from bkctl.storage.local import LocalStorage
 from examples.tikv_store import TikvStore
 from tests.support.handmade_backups import write_record

@@ -15,7 +15,7 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.backup import open_log
 from bkctl.restore.into_log import migrations
 from bkctl.restore.into_log.task_storage import TaskStorageFinder
-from bkctl.restore.tidb import log_copies
+from bkctl.restore.tidb.loading import log_copies
 from bkctl.storage.br_folder import BrFolder
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_backend, parse_storage

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from bkctl.restore.tidb.next_ids import with_ids_in_use
-from bkctl.restore.tidb.references import Reference, above_children
+from bkctl.restore.tidb.objects.next_ids import with_ids_in_use
+from bkctl.restore.tidb.objects.references import Reference, above_children
 from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.table_info import Name, read_model
 from bkctl.verify.rows.counters import counters_of

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.put_back import PutBack
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.schema.ddl import RANGE
 from bkctl.tidb.schema.table_info import Name, Partition, PartitionDefinition, Table, read_model

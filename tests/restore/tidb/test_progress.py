@@ -6,8 +6,8 @@ import hashlib
 
 from msgspec.structs import replace
 
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import json_digest, restore_digest
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.tidb.schema.table_info import read_model
 
 A = {"O": "a", "L": "a"}

@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 from bkctl.clients.pd import PdClient
-from bkctl.restore.tidb import old_tables, publish_tables, replace_tables, run_lease
-from bkctl.restore.tidb.create_tables import name_while_loading
-from bkctl.restore.tidb.old_tables import LiveTables, name_aside
+from bkctl.restore.tidb.objects import publish_tables
+from bkctl.restore.tidb.objects.create_tables import name_while_loading
+from bkctl.restore.tidb.replacing import old_tables, replace_tables, run_lease
+from bkctl.restore.tidb.replacing.old_tables import LiveTables, name_aside
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.placement import CLUSTER_ID

@@ -10,7 +10,7 @@ import pytest
 
 from bkctl.clients.ingest.importing import Importer
 from bkctl.errors import ClusterError
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables
+from bkctl.restore.tidb.objects.backed_up_tables import BackedUpTables
 from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.sql import Rows
@@ -149,7 +149,7 @@ def test_a_changed_temporary_table_is_loaded_again(
 def test_a_restore_that_ends_between_renames_advises_no_drop(
     site: Site, expected: Expected, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.restore.tidb.publish_tables._MOST_RENAMED_BYTES", 1)
+    monkeypatch.setattr("bkctl.restore.tidb.objects.publish_tables._MOST_RENAMED_BYTES", 1)
     failed = site.interrupt(lambda each: each.startswith("RENAME TABLE"))
     assert sum("_restoring_" in name for _, name in site.tidb.tables) == 1
     refused = site.restore()

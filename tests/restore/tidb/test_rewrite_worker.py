@@ -7,7 +7,7 @@ import pickle
 from bkctl.codec.strings import ByteStrings
 from bkctl.keys import KeyRange
 from bkctl.repository.read.chain_excerpt import ChainExcerpt
-from bkctl.restore.tidb.rewrite_worker import Slice
+from bkctl.restore.tidb.loading.rewrite_worker import Slice
 from bkctl.tidb.rewrite.id_mapping import moved_parts
 from bkctl.tidb.schema.table_info import read_model
 from tests.tidb.made import column, partitioned, row_v2, table_info

@@ -6,9 +6,10 @@ import pytest
 
 from bkctl.clients.kv import one_phase
 from bkctl.errors import ClusterError, UsageError
-from bkctl.restore.tidb import complete_tables, load_methods, set_statistics
-from bkctl.restore.tidb import load as insert
-from bkctl.restore.tidb.publish_tables import publish
+from bkctl.restore.tidb import complete_tables, load_methods
+from bkctl.restore.tidb.loading import load as insert
+from bkctl.restore.tidb.objects.publish_tables import publish
+from bkctl.restore.tidb.settings import set_statistics
 from tests.support.fake_cluster import writing
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.restore.site import site

@@ -94,10 +94,10 @@ restore.cluster.mvcc_sst_writer PIECE_BYTES:4096
 restore.directory.manifest _PIECE:64
 restore.into_log.record _LISTS_AT_A_TIME
 restore.sst_check_and_build _FILES_AT_ONCE _JOB_BYTES:1024
-restore.tidb.copy_statistics _STATEMENT_BYTES:64
-restore.tidb.file_audit _BATCH_BYTES:256
-restore.tidb.rewrite_worker _WORKING_BYTES:1024
-restore.tidb.saved_statistics _NEAR
+restore.tidb.settings.copy_statistics _STATEMENT_BYTES:64
+restore.tidb.loading.file_audit _BATCH_BYTES:256
+restore.tidb.loading.rewrite_worker _WORKING_BYTES:1024
+restore.tidb.settings.saved_statistics _NEAR
 source.checkpoints _READ_CHUNK:64
 source.dispatch.coalesce_ranges MAX_JOINED_SIZE:4096 _MIN_PIECES
 source.dispatch.dispatcher _MOST_SMALL _SMALL_BYTES:1024 DEFAULT_BATCH_SIZE
@@ -187,8 +187,8 @@ restore.into_log.task_storage _MOST_META_BYTES
 restore.tidb.complete_tables MOST_ANALYZED_BYTES
 restore.tidb.put_back _BATCH_ROWS
 restore.tidb.load_methods MOST_BYTES
-restore.tidb.replace_tables _MOST_CONNECTED_BYTES
-restore.tidb.set_statistics LARGE_BYTES
+restore.tidb.replacing.replace_tables _MOST_CONNECTED_BYTES
+restore.tidb.settings.set_statistics LARGE_BYTES
 source.dispatch.coalesce_ranges _PIECES_PER_JOB
 source.dispatch.split_ranges _PIECES_PER_JOB _LAST_PIECES_PER_JOB _SECTIONS_PER_PIECE
 source.dispatch.untracked_ssts _SAMPLED_BLOCKS

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.left_sql import LeftSql, Phase
-from bkctl.restore.tidb.create_tables import NewTables, folded
-from bkctl.restore.tidb.references import former_keys, plan_own_keys
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.create_tables import NewTables, folded
+from bkctl.restore.tidb.objects.references import former_keys, plan_own_keys
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Name, Table
 from bkctl.user_data import private

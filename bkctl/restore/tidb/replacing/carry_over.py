@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
-from bkctl.restore.tidb.next_ids import find_low_counters, raise_counters, with_ids_in_use
+from bkctl.restore.tidb.objects.next_ids import find_low_counters, raise_counters, with_ids_in_use
 from bkctl.tidb.rewrite.write_rules import describe_full_counter
 from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import create_statement, quoted

@@ -15,7 +15,14 @@ from msgspec import Struct, field
 
 from bkctl.clients.sql import SqlClient
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.restore.tidb.saved_statistics import COLUMNS, HISTOGRAMS, KEY, META, Row, SavedStatistics
+from bkctl.restore.tidb.settings.saved_statistics import (
+    COLUMNS,
+    HISTOGRAMS,
+    KEY,
+    META,
+    Row,
+    SavedStatistics,
+)
 from bkctl.tidb.rewrite.compare_created import differences, same_index
 from bkctl.tidb.rewrite.id_mapping import column_ids
 from bkctl.tidb.schema.table_info import Table

@@ -17,9 +17,9 @@ from msgspec import Struct
 
 from bkctl.clients.pd import PdClient
 from bkctl.restore.cluster.checks.preflight import Reader
-from bkctl.restore.tidb.create_tables import MAX_NAME, folded, name_while_loading
-from bkctl.restore.tidb.load import LAYOUT
-from bkctl.restore.tidb.references import Reference, references_of
+from bkctl.restore.tidb.loading.load import LAYOUT
+from bkctl.restore.tidb.objects.create_tables import MAX_NAME, folded, name_while_loading
+from bkctl.restore.tidb.objects.references import Reference, references_of
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ingest_record import REPLACED_SUFFIX, TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo

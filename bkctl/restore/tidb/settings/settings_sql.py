@@ -9,9 +9,9 @@ import msgspec
 from bkctl.clients.pd import StoreInfo
 from bkctl.restore.cluster.for_tidb.pd_settings import AFFINITY_LIMIT, describe_unmatched
 from bkctl.restore.left_sql import LeftSql, Phase
-from bkctl.restore.tidb.create_tables import folded
-from bkctl.restore.tidb.omissions import OmittedSettings
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.create_tables import folded
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
+from bkctl.restore.tidb.settings.omissions import OmittedSettings
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.table_info import Index, Table
 from bkctl.tidb.settings.cluster_settings import TiFlashReplica

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.errors import UsageError
-from bkctl.restore.tidb.create_tables import NewTables
-from bkctl.restore.tidb.publish_tables import enforces_foreign_keys
-from bkctl.restore.tidb.references import Reference, plan_own_keys
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.publish_tables import enforces_foreign_keys
+from bkctl.restore.tidb.objects.references import Reference, plan_own_keys
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.user_data import private

@@ -28,15 +28,15 @@ from bkctl.restore.cluster.for_tidb.damaged_tables import (
     describe_table_damage,
 )
 from bkctl.restore.plan import RestorePlan, RestoreRequest, to_export
-from bkctl.restore.tidb.omissions import (
+from bkctl.restore.tidb.objects.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
+from bkctl.restore.tidb.progress import json_digest
+from bkctl.restore.tidb.settings.omissions import (
     OmittedSettings,
     describe_settings,
     describe_users,
     read_settings,
 )
-from bkctl.restore.tidb.progress import json_digest
-from bkctl.restore.tidb.saved_statistics import SavedStatistics
-from bkctl.restore.tidb.select_tables import ALL_BUT_SYSTEM, ChosenTable, choose_tables
+from bkctl.restore.tidb.settings.saved_statistics import SavedStatistics
 from bkctl.sst.read.reader import SstReader
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.rewrite.id_mapping import MovedPart, moved_parts

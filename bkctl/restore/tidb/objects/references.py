@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.cluster.checks.preflight import Reader
-from bkctl.restore.tidb.create_tables import NewTables, folded
-from bkctl.restore.tidb.load import LAYOUT
+from bkctl.restore.tidb.loading.load import LAYOUT
 from bkctl.restore.tidb.model import Orphans
-from bkctl.restore.tidb.next_ids import largest_id
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.create_tables import NewTables, folded
+from bkctl.restore.tidb.objects.next_ids import largest_id
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.allocators import auto_random_mask

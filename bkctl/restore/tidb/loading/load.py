@@ -28,14 +28,14 @@ from bkctl.restore.cluster.jobs.workers import Workers, in_jobs
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.plan import RestorePlan
-from bkctl.restore.tidb.entry_targets import TargetHasher
-from bkctl.restore.tidb.rewrite_worker import (
+from bkctl.restore.tidb.loading.entry_targets import TargetHasher
+from bkctl.restore.tidb.loading.rewrite_worker import (
     Slice,
     SliceTotals,
     load_slices,
 )
-from bkctl.restore.tidb.select_tables import ChosenTable
-from bkctl.restore.tidb.verify import TableVerifier
+from bkctl.restore.tidb.loading.verify import TableVerifier
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.store.datadir.store_ident import API_V1
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.schema.table_info import Table

@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from bkctl.clients.etcd import leases
 from bkctl.clients.pd import PdClient
 from bkctl.errors import ClusterError
-from bkctl.restore.tidb.create_tables import STAMPS
+from bkctl.restore.tidb.objects.create_tables import STAMPS
 from bkctl.verdict.notice import Notify, routine
 
 _SECONDS, _RENEWAL_SECONDS = 30, 5.0

@@ -11,7 +11,7 @@ from bkctl.errors import CorruptionError
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_key_ranges import databases_named_in
 from bkctl.restore.cluster.for_tidb.system_tables import UNREADABLE, has_accounts
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.storage.base import DeniedError, NotFoundError, UnreadableFileError
 from bkctl.tidb.row.decode import text_in_row
 from bkctl.tidb.schema.meta_reader import Document, SchemaReader

@@ -17,8 +17,8 @@ from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.cluster.checks.subscribers import ALL_TABLES, LogTask
 from bkctl.restore.into_log.record import LogRecord, RangeCopy, RecordId
 from bkctl.restore.into_log.task_storage import TaskStorageFinder, check_writable
-from bkctl.restore.tidb.backed_up_tables import physical_ids
 from bkctl.restore.tidb.model import TablesRequest
+from bkctl.restore.tidb.objects.backed_up_tables import physical_ids
 from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
 from bkctl.storage.spec import StorageSpec
 from bkctl.tidb.rewrite.rename_rules import TableName

@@ -13,9 +13,9 @@ from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.jobs.host_worker import HostContext
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.into_log.record import RangeCopy
-from bkctl.restore.tidb.entry_targets import TargetHasher, TargetSums
-from bkctl.restore.tidb.insert import insert
-from bkctl.restore.tidb.verify import Comparison, Outcome
+from bkctl.restore.tidb.loading.entry_targets import TargetHasher, TargetSums
+from bkctl.restore.tidb.loading.insert import insert
+from bkctl.restore.tidb.loading.verify import Comparison, Outcome
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.user_data import private
 

@@ -15,13 +15,13 @@ from msgspec import Struct
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.codec.size import format_size
 from bkctl.restore.left_sql import LeftSql, Phase
-from bkctl.restore.tidb.backed_up_tables import BackedUpTables
 from bkctl.restore.tidb.complete_tables import analyze, count_partitions
-from bkctl.restore.tidb.copy_statistics import StatisticsCopier, StatisticsCopy
-from bkctl.restore.tidb.create_tables import NewTables
+from bkctl.restore.tidb.objects.backed_up_tables import BackedUpTables
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import TableProgress
-from bkctl.restore.tidb.select_tables import ChosenTable
 from bkctl.restore.tidb.session import LimitError, RestoreSession, sql_phase
+from bkctl.restore.tidb.settings.copy_statistics import StatisticsCopier, StatisticsCopy
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.table_info import Table

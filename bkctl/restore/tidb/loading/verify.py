@@ -41,7 +41,13 @@ from bkctl.restore.cluster.jobs.host_worker import HostContext
 from bkctl.restore.cluster.jobs.workers import Workers, in_jobs
 from bkctl.restore.cluster.verify import VERIFYING, sums_of
 from bkctl.restore.plan import RestoreRequest
-from bkctl.restore.tidb.file_audit import FileCheck, Reading, audited, check_files, unproven_files
+from bkctl.restore.tidb.loading.file_audit import (
+    FileCheck,
+    Reading,
+    audited,
+    check_files,
+    unproven_files,
+)
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.row.cells import DamagedRowError
 from bkctl.tidb.schema.meta_reader import TableInfo

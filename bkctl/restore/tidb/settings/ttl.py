@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from bkctl.clients.sql import SqlClient
 from bkctl.errors import UsageError
-from bkctl.restore.tidb.create_tables import NewTables
-from bkctl.restore.tidb.publish_tables import ENABLE_CHECKS
+from bkctl.restore.tidb.objects.create_tables import NewTables
+from bkctl.restore.tidb.objects.publish_tables import ENABLE_CHECKS
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Overrule
 from bkctl.verdict.notice import Notify

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from bkctl.restore.tidb.create_tables import folded
-from bkctl.restore.tidb.references import Reference
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.objects.create_tables import folded
+from bkctl.restore.tidb.objects.references import Reference
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 

@@ -17,8 +17,8 @@ from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
 from bkctl.errors import Advice, UsageError
 from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.left_sql import LeftSql
-from bkctl.restore.tidb.load import LAYOUT
-from bkctl.restore.tidb.select_tables import ChosenTable, databases_of
+from bkctl.restore.tidb.loading.load import LAYOUT
+from bkctl.restore.tidb.objects.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName, renaming
 from bkctl.tidb.rewrite.write_rules import WriteRules

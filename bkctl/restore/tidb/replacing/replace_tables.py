@@ -17,24 +17,35 @@ from bkctl.clients.sql import StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.cluster.checks.subscribers import Changefeed
 from bkctl.restore.left_sql import LeftSql, Phase
-from bkctl.restore.tidb import carry_over
-from bkctl.restore.tidb.create_tables import STAMPS, NewTables, folded, read_tables
 from bkctl.restore.tidb.model import Replacement, TablesRequest
-from bkctl.restore.tidb.move_keys import (
+from bkctl.restore.tidb.objects.create_tables import STAMPS, NewTables, folded, read_tables
+from bkctl.restore.tidb.objects.publish_tables import (
+    DENIED,
+    batches,
+    enforces_foreign_keys,
+    has_key,
+)
+from bkctl.restore.tidb.objects.references import Reference, plan_own_keys
+from bkctl.restore.tidb.objects.select_tables import ChosenTable
+from bkctl.restore.tidb.progress import Progress, TableProgress
+from bkctl.restore.tidb.replacing import carry_over
+from bkctl.restore.tidb.replacing.move_keys import (
     drop_foreign_key,
     is_stand_in,
     moving_statements,
     obstacle_to_move,
 )
-from bkctl.restore.tidb.old_tables import LiveTables, OldTable, is_set_aside, name_aside, name_of
-from bkctl.restore.tidb.progress import Progress, TableProgress
-from bkctl.restore.tidb.publish_tables import DENIED, batches, enforces_foreign_keys, has_key
-from bkctl.restore.tidb.references import Reference, plan_own_keys
-from bkctl.restore.tidb.run_lease import is_alive
-from bkctl.restore.tidb.select_tables import ChosenTable
+from bkctl.restore.tidb.replacing.old_tables import (
+    LiveTables,
+    OldTable,
+    is_set_aside,
+    name_aside,
+    name_of,
+)
+from bkctl.restore.tidb.replacing.run_lease import is_alive
+from bkctl.restore.tidb.replacing.swap_order import connected, swap_statement
 from bkctl.restore.tidb.session import RestoreSession, sql_phase
-from bkctl.restore.tidb.swap_order import connected, swap_statement
-from bkctl.restore.tidb.ttl import set_ttl
+from bkctl.restore.tidb.settings.ttl import set_ttl
 from bkctl.tidb.rewrite.rename_rules import TableName, renaming, shown_name
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import NOT_NULL, ForeignKey, Table

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from bkctl.restore.tidb.create_tables import MAX_NAME
-from bkctl.restore.tidb.publish_tables import has_index_on
+from bkctl.restore.tidb.objects.create_tables import MAX_NAME
+from bkctl.restore.tidb.objects.publish_tables import has_index_on
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import add_foreign_key, quoted
 from bkctl.tidb.schema.table_info import UNSIGNED, Column, ForeignKey, Name, Table

@@ -1,0 +1,1 @@
+"""Selects the tables, and creates them and their foreign keys in TiDB."""

@@ -1,0 +1,1 @@
+"""Swaps the restored tables with existing ones."""

@@ -1,0 +1,1 @@
+"""Restores statistics and TTL, and writes the SQL for the other settings of tables."""
