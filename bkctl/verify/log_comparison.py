@@ -19,8 +19,8 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.pitr.replay.backup_pair import BackupPair, is_same_site, is_trusted
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts
+from bkctl.pitr.replay.comparing.backup_pair import BackupPair, is_same_site, is_trusted
+from bkctl.pitr.replay.comparing.differences import Certainty, ReplayCounts
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta

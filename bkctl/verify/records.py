@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from bkctl.keys import ALL_KEYS, KeyRange
-from bkctl.pitr.replay.comparison_record import write_record
+from bkctl.pitr.replay.comparing.comparison_record import write_record
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.log_backup import METADATA_FOLDER

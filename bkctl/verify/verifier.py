@@ -21,7 +21,7 @@ from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup, find_log, read_log_meta
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.log.keys import NO_LOG_KEYS, LogKeys
-from bkctl.pitr.replay.missing_stores import BaseStores
+from bkctl.pitr.replay.evidence.missing_stores import BaseStores
 from bkctl.process.events import Listener
 from bkctl.remote.topology.backup_hosts import sample_objects
 from bkctl.repository.backup_dir.directory import BackupDir, list_backups

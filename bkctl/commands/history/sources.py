@@ -430,7 +430,7 @@ def _log_history(
     from bkctl.history.sources.log import log_history
     from bkctl.pitr.log.base import earliest_base_end
     from bkctl.pitr.log.damage import LogSalvage
-    from bkctl.pitr.replay.witnesses import running_cluster
+    from bkctl.pitr.replay.evidence.witnesses import running_cluster
     from bkctl.storage.url import open_storage
 
     cipher = sources.encryption.cipher()

@@ -17,7 +17,7 @@ from bkctl.commands.runtime.verdict import current_gate
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.pitr.replay.cross_check import CrossCheck
+    from bkctl.pitr.replay.comparing.cross_check import CrossCheck
     from bkctl.ui.terminal.output import Page
 
 _META = "bkctl.cross_check"

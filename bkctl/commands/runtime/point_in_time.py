@@ -41,7 +41,7 @@ def replayed(
     from bkctl.maintain.fetch.progress import FetchProgress
     from bkctl.pitr.log.damage import LogSalvage
     from bkctl.pitr.replay.backup import replaying
-    from bkctl.pitr.replay.witnesses import running_cluster
+    from bkctl.pitr.replay.evidence.witnesses import running_cluster
     from bkctl.repository.read.lost_keys import advising_skip_damaged
     from bkctl.ui.progress.transfer import TransferLine
 

@@ -48,13 +48,13 @@ from bkctl.pitr.log.ingested import IngestedCursor, overlay
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import ids_created_after, overlaid, schema_reader_at
 from bkctl.pitr.log.versions import LogVersion
-from bkctl.pitr.replay.cross_check import CrossCheck
+from bkctl.pitr.replay.comparing.cross_check import CrossCheck
+from bkctl.pitr.replay.evidence.point_restores import missing_tables, restores_during_base
+from bkctl.pitr.replay.evidence.row_audit import AuditResult, Recent
+from bkctl.pitr.replay.evidence.witnesses import Witness
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
-from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses
-from bkctl.pitr.replay.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.capacity import cores
 from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids

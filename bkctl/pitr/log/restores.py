@@ -6,7 +6,7 @@ names that file, but br forgets the name when it merges migrations, so the folde
 That file has only the tables of a full backup. `br restore point` also replays a log, with the
 original commit timestamps, so a reader skips those rows as older than its base backup. When it has
 succeeded, br names all its tables in `v1/log_restore_tables_blocklists/REND_SSTART.meta`, which is
-never encrypted. `bkctl.pitr.replay.point_restores` finds the runs that left no such file.
+never encrypted. `bkctl.pitr.replay.evidence.point_restores` finds the runs that left no such file.
 """
 
 from __future__ import annotations

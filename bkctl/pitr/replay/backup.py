@@ -30,17 +30,17 @@ from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import missing_writes, readable_schemas
 from bkctl.pitr.log.keys import NO_LOG_KEYS
 from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.cross_check import CrossCheck
+from bkctl.pitr.replay.comparing.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
+from bkctl.pitr.replay.evidence.point_restores import missing_tables, restores_during_base
+from bkctl.pitr.replay.evidence.witnesses import Witness
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap, describe_table
 from bkctl.pitr.replay.ingested_files import CHANGES, has_placeholders, remake, write_merged
-from bkctl.pitr.replay.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.pitr.replay.temporary_backup import publish_temporary, write_schemas
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.pitr.replay.witnesses import Witness
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.table_scope import keys_of_ids

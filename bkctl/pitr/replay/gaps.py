@@ -31,22 +31,28 @@ from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import FinishedJob, base_records, finished_jobs, ids_created_after
-from bkctl.pitr.replay.commit_counts import CommitCounts
-from bkctl.pitr.replay.comparison_record import parts_of
-from bkctl.pitr.replay.cross_check import CrossCheck
-from bkctl.pitr.replay.later_backups import LaterBackups
-from bkctl.pitr.replay.loads import Load, RecordedLoads
-from bkctl.pitr.replay.loss_signs import LossSign, SignFinder, settings_ids
-from bkctl.pitr.replay.mismatches import Mismatch
-from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
-from bkctl.pitr.replay.point_restores import loader_in
+from bkctl.pitr.replay.comparing.comparison_record import parts_of
+from bkctl.pitr.replay.comparing.cross_check import CrossCheck
+from bkctl.pitr.replay.comparing.later_backups import LaterBackups
+from bkctl.pitr.replay.comparing.mismatches import Mismatch
+from bkctl.pitr.replay.evidence.commit_counts import CommitCounts
+from bkctl.pitr.replay.evidence.loads import Load, RecordedLoads
+from bkctl.pitr.replay.evidence.loss_signs import LossSign, SignFinder, settings_ids
+from bkctl.pitr.replay.evidence.missing_stores import BaseStores, missing_store
+from bkctl.pitr.replay.evidence.point_restores import loader_in
+from bkctl.pitr.replay.evidence.row_audit import (
+    MOST_INDEXES,
+    AuditedTable,
+    AuditResult,
+    Recent,
+    RowAuditor,
+)
+from bkctl.pitr.replay.evidence.task_scope import TaskScope
+from bkctl.pitr.replay.evidence.witnesses import Witness
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed
 from bkctl.pitr.replay.restored_tables import RestoredTables
-from bkctl.pitr.replay.row_audit import MOST_INDEXES, AuditedTable, AuditResult, Recent, RowAuditor
 from bkctl.pitr.replay.table_events import TableEvents, Tables, TableShape, decode_json
-from bkctl.pitr.replay.task_scope import TaskScope
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.pitr.replay.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues

@@ -25,7 +25,7 @@ from bkctl.codec.memcomparable import encode, first_key_from
 from bkctl.errors import BkctlError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.part_index import Outline
-from bkctl.pitr.replay.commit_counts import CommitCounts
+from bkctl.pitr.replay.evidence.commit_counts import CommitCounts
 from bkctl.pitr.replay.range_worker import (
     Job,
     PassSettings,

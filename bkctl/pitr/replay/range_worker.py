@@ -27,7 +27,7 @@ from bkctl.pitr.log.part_reader import PartDecoder
 from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.spool import Section
 from bkctl.pitr.log.versions import LogVersion, join_values, sortable
-from bkctl.pitr.replay.commit_counts import Counts, Tally
+from bkctl.pitr.replay.evidence.commit_counts import Counts, Tally
 from bkctl.pitr.replay.sst_files import BackupFiles
 from bkctl.process import bugs, heartbeat
 from bkctl.repository.backupmeta.meta import BackupFile

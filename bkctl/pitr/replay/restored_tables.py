@@ -14,8 +14,8 @@ from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.restores import Restore
 from bkctl.pitr.log.schemas import FinishedJob
-from bkctl.pitr.replay.point_restores import checkpoint_times
-from bkctl.pitr.replay.restore_registry import has_registry, point_restore_times
+from bkctl.pitr.replay.evidence.point_restores import checkpoint_times
+from bkctl.pitr.replay.evidence.restore_registry import has_registry, point_restore_times
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.table_scope import keys_of_ids

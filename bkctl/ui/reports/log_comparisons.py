@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from bkctl.codec.tso import format_ts
-from bkctl.pitr.replay.differences import ReplayFault
+from bkctl.pitr.replay.comparing.differences import ReplayFault
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.human import format_count

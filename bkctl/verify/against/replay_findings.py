@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from bkctl.keys import KeyRange, KeySet
-from bkctl.pitr.replay.comparison import unused_indexes
-from bkctl.pitr.replay.differences import (
+from bkctl.pitr.replay.comparing.comparison import unused_indexes
+from bkctl.pitr.replay.comparing.differences import (
     GroupDifferences,
     KeyGroup,
 )

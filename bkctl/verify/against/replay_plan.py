@@ -12,10 +12,10 @@ from bkctl.keys import KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import usable_bases
 from bkctl.pitr.replay.backup import LOGGED_KEYS, check_base
-from bkctl.pitr.replay.backup_pair import is_same_site
-from bkctl.pitr.replay.comparison import split_by_files
+from bkctl.pitr.replay.comparing.backup_pair import is_same_site
+from bkctl.pitr.replay.comparing.comparison import split_by_files
+from bkctl.pitr.replay.comparing.replayed_base import ReplayedBase
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
-from bkctl.pitr.replay.replayed_base import ReplayedBase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import Catalog

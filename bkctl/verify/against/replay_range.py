@@ -20,8 +20,8 @@ from bkctl.mvcc.scan.snapshot_scan import EntryScanner
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.log.keys import LogKeys
-from bkctl.pitr.replay.comparison import Sides, logged_in, sides_of
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts
+from bkctl.pitr.replay.comparing.comparison import Sides, logged_in, sides_of
+from bkctl.pitr.replay.comparing.differences import Certainty, ReplayCounts
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.sqlite_files import sqlite_files_in
 from bkctl.regions.plan import to_data_bounds

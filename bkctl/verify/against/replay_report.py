@@ -6,8 +6,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from bkctl.pitr.replay.comparison_record import ComparisonRecord
-from bkctl.pitr.replay.differences import GroupDifferences
+from bkctl.pitr.replay.comparing.comparison_record import ComparisonRecord
+from bkctl.pitr.replay.comparing.differences import GroupDifferences
 from bkctl.tidb.schema.table_names import TableNames
 
 

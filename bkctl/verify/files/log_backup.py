@@ -26,7 +26,7 @@ from bkctl.pitr.log.part_reader import DamagedLogError, PartReader, Records
 from bkctl.pitr.log.restores import Restore, read_restores
 from bkctl.pitr.log.seen_flushes import Flush, SeenFlushes, losses
 from bkctl.pitr.log.unlisted import DataFile, data_file
-from bkctl.pitr.replay.loss_signs import (
+from bkctl.pitr.replay.evidence.loss_signs import (
     DDL_JOB_TABLE,
     FIRST_TABLES,
     MOST_RECORDS,
@@ -34,7 +34,7 @@ from bkctl.pitr.replay.loss_signs import (
     SignFinder,
     no_flush,
 )
-from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
+from bkctl.pitr.replay.evidence.missing_stores import BaseStores, missing_store
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.hashing_reader import HashingReader

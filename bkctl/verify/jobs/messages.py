@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.keys import KeySet
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts
+from bkctl.pitr.replay.comparing.differences import Certainty, ReplayCounts
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.storage.url import StorageSpec
 from bkctl.store.datadir.store_ident import API_V1

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError, DamagedBackupError, UsageError
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.pitr.replay.differences import ReplayCounts
+from bkctl.pitr.replay.comparing.differences import ReplayCounts
 from bkctl.process import bugs, heartbeat
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.catalog.listing import open_backup

@@ -10,8 +10,8 @@ from bkctl.export.sources.from_chain import ChainContents
 from bkctl.pitr.log import part_index
 from bkctl.pitr.log.damage import DamageCheck, LogSalvage
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.pitr.replay import row_audit
 from bkctl.pitr.replay.backup import Indexes, ReplayRequest, replaying, select_keys
+from bkctl.pitr.replay.evidence import row_audit
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader

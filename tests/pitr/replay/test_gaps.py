@@ -12,7 +12,7 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.replay.backup import find_recorded_gaps
-from bkctl.pitr.replay.witnesses import Witness
+from bkctl.pitr.replay.evidence.witnesses import Witness
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_reader import BackupChoice
 from bkctl.storage.local import LocalStorage

@@ -13,10 +13,10 @@ from bkctl.errors import UsageError
 from bkctl.history.sources.log import log_history
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.replay import comparison, later_backups
 from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest, replaying, select_keys
-from bkctl.pitr.replay.comparison_record import Difference, chain_hash, read_record
-from bkctl.pitr.replay.cross_check import CrossCheck
+from bkctl.pitr.replay.comparing import comparison, later_backups
+from bkctl.pitr.replay.comparing.comparison_record import Difference, chain_hash, read_record
+from bkctl.pitr.replay.comparing.cross_check import CrossCheck
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.read.chain_reader import BackupChoice
@@ -470,7 +470,7 @@ def test_a_parent_without_records_is_no_repository(repo):
 
 def test_workers_compare_a_large_read(repo, monkeypatch):
     monkeypatch.setattr(comparison, "_LEAST_BYTES", 1)
-    monkeypatch.setattr("bkctl.pitr.replay.backup_pair.sides_of", None)
+    monkeypatch.setattr("bkctl.pitr.replay.comparing.backup_pair.sides_of", None)
     repo.write(ONE, 1, 20)
     repo.backup("later", 60, {ONE: {1: 20, 2: 2}, TWO: {1: 2, 2: 30}})
     (gap,) = repo.read(40, jobs=2).gaps

@@ -13,7 +13,7 @@ from bkctl.codec.proto.log_backup_pb2 import Metadata
 from bkctl.codec.tso import compose
 from bkctl.keys import ALL_KEYS, NO_KEYS
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.replay.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
+from bkctl.pitr.replay.evidence.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.catalog.log_backup import list_log_files
 from bkctl.storage.local import LocalStorage

@@ -6,7 +6,7 @@ import pytest
 
 from bkctl.codec.tso import compose
 from bkctl.pitr.log.backup import open_log
-from bkctl.pitr.replay.missing_stores import BaseStores, missing_store
+from bkctl.pitr.replay.evidence.missing_stores import BaseStores, missing_store
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report, StoreSequence
 from bkctl.storage.local import LocalStorage

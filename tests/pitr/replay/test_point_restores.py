@@ -11,7 +11,7 @@ from bkctl.errors import DamagedBackupError
 from bkctl.pitr.log import restores
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.schemas import FinishedJob
-from bkctl.pitr.replay.point_restores import POINT_RESTORE, marked_loads
+from bkctl.pitr.replay.evidence.point_restores import POINT_RESTORE, marked_loads
 from bkctl.pitr.replay.table_events import TableShape
 from bkctl.repository.backup_dir.own_files import select_own_files
 from bkctl.storage.local import LocalStorage

@@ -7,7 +7,8 @@ from bkctl.errors import TempSpaceError
 from bkctl.mvcc.format.keys import decode_ts
 from bkctl.pitr.log import part_index, sorting
 from bkctl.pitr.log.spool import Spool
-from bkctl.pitr.replay import commit_counts, gaps, range_passes
+from bkctl.pitr.replay import gaps, range_passes
+from bkctl.pitr.replay.evidence import commit_counts
 from bkctl.process.temp_space import objecting
 from tests.pitr.replay.random_logs import changes, replay, write_log
 from tests.support.br.table_backups import ddl_job

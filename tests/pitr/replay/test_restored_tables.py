@@ -14,7 +14,7 @@ from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.log.damage import LogSalvage
 from bkctl.pitr.replay import ingested_files, sst_files
 from bkctl.pitr.replay.backup import ReplayRequest, replaying, select_keys
-from bkctl.pitr.replay.witnesses import Witness
+from bkctl.pitr.replay.evidence.witnesses import Witness
 from bkctl.repository.read.chain_reader import BackupChoice, open_chain
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.scratch import scratch_cipher

@@ -171,9 +171,9 @@ mvcc.scan.default_cf_values _FEW
 mvcc.scan.lock_watch _MOST_BYTES
 mvcc.scan.overlay_records _HASH_BYTES
 pitr.replay.ingested_files _MOST_KEPT_BYTES
-pitr.replay.later_backups _MOST_UNREAD_BYTES
-pitr.replay.loss_signs MOST_RECORDS
-pitr.replay.row_audit _MOST_KEYS
+pitr.replay.comparing.later_backups _MOST_UNREAD_BYTES
+pitr.replay.evidence.loss_signs MOST_RECORDS
+pitr.replay.evidence.row_audit _MOST_KEYS
 raft.raft_apply.apply_process _COPY_BYTES
 raft.raft_apply.encrypted_kv _RECORD_BYTES
 raft.raft_log.batch_blocks _ITEM_BYTES

@@ -32,7 +32,7 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.part_index import index_errors
-from bkctl.pitr.replay.commit_counts import INSERT, KIND, TS, Census, CommitCounts, Tally
+from bkctl.pitr.replay.evidence.commit_counts import INSERT, KIND, TS, Census, CommitCounts, Tally
 from bkctl.pitr.replay.table_events import Allocation, Statistics, TableShape
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.read.chain_reader import ChainReader

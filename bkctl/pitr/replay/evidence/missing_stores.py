@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from bkctl.codec.tso import compose
 from bkctl.pitr.log.backup import LogBackup, encoded_range
-from bkctl.pitr.replay.loss_signs import LossSign
+from bkctl.pitr.replay.evidence.loss_signs import LossSign
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreSequence
 from bkctl.repository.backupmeta.names import REPORT_NAME

@@ -17,18 +17,18 @@ from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.backup import encoded_range
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.comparison import continued_at, sides_of, unused_indexes
-from bkctl.pitr.replay.comparison_pass import compare_in_workers
-from bkctl.pitr.replay.comparison_record import (
+from bkctl.pitr.replay.comparing.comparison import continued_at, sides_of, unused_indexes
+from bkctl.pitr.replay.comparing.comparison_pass import compare_in_workers
+from bkctl.pitr.replay.comparing.comparison_record import (
     ComparisonRecord,
     Difference,
     Parts,
     ids_in,
     parts_of,
 )
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts
+from bkctl.pitr.replay.comparing.differences import Certainty, ReplayCounts
+from bkctl.pitr.replay.comparing.replayed_base import ReplayedBase, is_unlimited
 from bkctl.pitr.replay.range_passes import RangePasses
-from bkctl.pitr.replay.replayed_base import ReplayedBase, is_unlimited
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile

@@ -25,8 +25,8 @@ from bkctl.errors import CorruptionError, OutageError, ReadError, StorageError, 
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.part_reader import DamagedLogError
-from bkctl.pitr.replay.backup_pair import BackupPair, is_same_site, is_trusted
-from bkctl.pitr.replay.comparison_record import (
+from bkctl.pitr.replay.comparing.backup_pair import BackupPair, is_same_site, is_trusted
+from bkctl.pitr.replay.comparing.comparison_record import (
     ComparisonRecord,
     Difference,
     Parts,
@@ -36,10 +36,10 @@ from bkctl.pitr.replay.comparison_record import (
     read_record,
     write_record,
 )
-from bkctl.pitr.replay.cross_check import CrossCheck
-from bkctl.pitr.replay.mismatches import Mismatch
+from bkctl.pitr.replay.comparing.cross_check import CrossCheck
+from bkctl.pitr.replay.comparing.mismatches import Mismatch
+from bkctl.pitr.replay.comparing.replayed_base import ReplayedBase
 from bkctl.pitr.replay.range_passes import RangePasses
-from bkctl.pitr.replay.replayed_base import ReplayedBase
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.phases import phase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from bkctl.keys import NO_KEYS, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.schemas import has_meta_keys
-from bkctl.pitr.replay.comparison import differing_definitions
-from bkctl.pitr.replay.differences import (
+from bkctl.pitr.replay.comparing.comparison import differing_definitions
+from bkctl.pitr.replay.comparing.differences import (
     Certainty,
     DifferingKeyExample,
     GroupDifferences,

@@ -9,8 +9,8 @@ from msgspec import Struct
 from bkctl.codec.tso import format_ts
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
-from bkctl.pitr.replay.comparison_record import Difference
-from bkctl.pitr.replay.loads import Load
+from bkctl.pitr.replay.comparing.comparison_record import Difference
+from bkctl.pitr.replay.evidence.loads import Load
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS, TablePart
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.pitr.log.schemas import FinishedJob
-from bkctl.pitr.replay.point_restores import POINT_RESTORE, marked_loads
-from bkctl.pitr.replay.restore_registry import registered_restores
+from bkctl.pitr.replay.evidence.point_restores import POINT_RESTORE, marked_loads
+from bkctl.pitr.replay.evidence.restore_registry import registered_restores
 from bkctl.pitr.replay.restored_tables import RestoredTables, is_created_by_br
 from bkctl.pitr.replay.table_events import TableEvents, decode_json
 from bkctl.pitr.replay.versions import LogWindow

@@ -13,8 +13,8 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet, overlapping
 from bkctl.pitr.log.backup import find_log
 from bkctl.pitr.log.ingested import IngestedRows
-from bkctl.pitr.replay.comparison import Sides, continued_at, split_by_files
-from bkctl.pitr.replay.differences import Certainty, ReplayCounts
+from bkctl.pitr.replay.comparing.comparison import Sides, continued_at, split_by_files
+from bkctl.pitr.replay.comparing.differences import Certainty, ReplayCounts
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.range_worker import RangeJob, WrongBoundsError
 from bkctl.pitr.replay.versions import LogWindow

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.ingested import Batches, overlay
 from bkctl.pitr.log.versions import LogVersion
-from bkctl.pitr.replay.differences import (
+from bkctl.pitr.replay.comparing.differences import (
     Certainty,
     KeyGroup,
     ReplayCounts,

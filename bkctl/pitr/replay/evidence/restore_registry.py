@@ -20,7 +20,7 @@ from msgspec import Struct
 from bkctl.codec.proto.log_backup_pb2 import RestoredIds
 from bkctl.codec.tso import compose
 from bkctl.pitr.log.schemas import FinishedJob
-from bkctl.pitr.replay.point_restores import POINT_RESTORE
+from bkctl.pitr.replay.evidence.point_restores import POINT_RESTORE
 from bkctl.pitr.replay.table_events import TableEvents
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.tidb.schema.meta_reader import ALL_TABLES, SYSTEM_DATABASES

@@ -1,0 +1,1 @@
+"""Compares a base backup plus a log with later backups."""
