@@ -70,9 +70,9 @@ from bkctl.raft.raft_apply.stored_replicas import APPLY_START, RAFT, STATE_END, 
 from bkctl.raft.raft_apply.wal_refill import FilledGap, Refill, applied_indexes, replicas_in
 from bkctl.raft.raft_log.borrowed import BorrowedLog
 from bkctl.raft.raft_log.excerpt import ExcerptLog, LogEnd, excerpts_of, log_ends
+from bkctl.raft.raft_log.files.log_reads import LogReads
 from bkctl.raft.raft_log.locate import EnginePlace
 from bkctl.raft.raft_log.log import PinnedRaftLog, RaftLog, StoreKey
-from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.pin import pin_raft_log
 from bkctl.raft.raft_log.salvage import SalvagedLog, lost_log, salvage_log
 from bkctl.store.datadir.memfd import memory_folder

@@ -18,16 +18,16 @@ from msgspec import Struct
 
 from bkctl.codec.proto import eraftpb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.raft.raft_log.append_summary import AppendSummary
-from bkctl.raft.raft_log.batch_blocks import BatchBlocks
-from bkctl.raft.raft_log.batch_replay import BatchReplay
-from bkctl.raft.raft_log.directory import LogFiles
-from bkctl.raft.raft_log.file_scan import Walk
+from bkctl.raft.raft_log.batches.append_summary import AppendSummary
+from bkctl.raft.raft_log.batches.batch_blocks import BatchBlocks
+from bkctl.raft.raft_log.batches.batch_replay import BatchReplay
+from bkctl.raft.raft_log.batches.region_index import RegionTable, pack_place
+from bkctl.raft.raft_log.files.directory import LogFiles
+from bkctl.raft.raft_log.files.file_scan import Walk
+from bkctl.raft.raft_log.files.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
+from bkctl.raft.raft_log.files.log_reads import LogReads
 from bkctl.raft.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
-from bkctl.raft.raft_log.log_file import FileId, LogFile, OpenFile, PlainFile, Queue
-from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.needed_entries import Applied, copy_entries, drop_applied
-from bkctl.raft.raft_log.region_index import RegionTable, pack_place
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError
 from bkctl.store.datadir.log_cache import CacheEntry, LogCache
 

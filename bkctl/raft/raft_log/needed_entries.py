@@ -20,11 +20,11 @@ import numpy as np
 
 from bkctl.errors import CorruptionError
 from bkctl.process.folders import temp_file_errors
-from bkctl.raft.raft_log.batch import encode_entries
-from bkctl.raft.raft_log.batch_blocks import BatchBlocks
+from bkctl.raft.raft_log.batches.batch import encode_entries
+from bkctl.raft.raft_log.batches.batch_blocks import BatchBlocks
+from bkctl.raft.raft_log.batches.region_index import RegionTable, pack_place
+from bkctl.raft.raft_log.files.log_file import FileId, LogFile, PlainFile, Queue
 from bkctl.raft.raft_log.log import parse_entry, parse_state
-from bkctl.raft.raft_log.log_file import FileId, LogFile, PlainFile, Queue
-from bkctl.raft.raft_log.region_index import RegionTable, pack_place
 
 _SLOT = _UNSIGNED = 0
 _ID = FileId(Queue.APPEND, 0)

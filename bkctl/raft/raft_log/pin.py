@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from bkctl.errors import StorageError
 from bkctl.raft.raft_log.engine import PinnedRaftEngine
+from bkctl.raft.raft_log.files.log_file import LogFileReader, PlainFile
+from bkctl.raft.raft_log.files.log_reads import LogReads
 from bkctl.raft.raft_log.locate import EnginePlace, RocksPlace
 from bkctl.raft.raft_log.log import PinnedRaftLog
-from bkctl.raft.raft_log.log_file import LogFileReader, PlainFile
-from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.rocksdb import PinnedRaftRocks
 from bkctl.store.datadir.layout import locate
 

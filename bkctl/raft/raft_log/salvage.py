@@ -16,15 +16,15 @@ from pathlib import Path
 from msgspec import Struct, msgpack
 
 from bkctl.errors import CorruptionError, SourceError, StoreReadError
-from bkctl.raft.raft_log.batch import HEADER, read_header
-from bkctl.raft.raft_log.batch_blocks import BatchBlocks
-from bkctl.raft.raft_log.batch_replay import BatchReplay
-from bkctl.raft.raft_log.batch_search import checksum, find_batch
+from bkctl.raft.raft_log.batches.batch import HEADER, read_header
+from bkctl.raft.raft_log.batches.batch_blocks import BatchBlocks
+from bkctl.raft.raft_log.batches.batch_replay import BatchReplay
+from bkctl.raft.raft_log.batches.batch_search import checksum, find_batch
+from bkctl.raft.raft_log.batches.region_index import PackedTable, RegionTable, pack_place
 from bkctl.raft.raft_log.engine import PinnedRaftEngine, RaftEngineLog
-from bkctl.raft.raft_log.file_scan import FoundBatch, Walk
+from bkctl.raft.raft_log.files.file_scan import FoundBatch, Walk
+from bkctl.raft.raft_log.files.log_file import MAX_HEADER_SIZE, FileFormat, LogFile, Queue
 from bkctl.raft.raft_log.log import PinnedRaftLog, RaftLog, parse_state
-from bkctl.raft.raft_log.log_file import MAX_HEADER_SIZE, FileFormat, LogFile, Queue
-from bkctl.raft.raft_log.region_index import PackedTable, RegionTable, pack_place
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError
 
 _FIRST_INDEX = 6

@@ -1,4 +1,4 @@
-"""Encode Raft entries, and write Raft Engine's files; see `bkctl.raft.raft_log.batch`."""
+"""Encode Raft entries, and write Raft Engine's files; see `bkctl.raft.raft_log.batches.batch`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import lz4.block
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import raft_cmdpb_pb2
 from bkctl.codec.varint import encode_uvarint
-from bkctl.raft.raft_log.batch import CHECKSUM_SIZE, HEADER, LZ4, NONE
-from bkctl.raft.raft_log.log_file import MAGIC
+from bkctl.raft.raft_log.batches.batch import CHECKSUM_SIZE, HEADER, LZ4, NONE
+from bkctl.raft.raft_log.files.log_file import MAGIC
 from tests.bench.production.stencil import Parts, StencilField, sized
 from tests.bench.production.tables import TERM, GeneratedRegion
 

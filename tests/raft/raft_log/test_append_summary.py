@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import BkctlError
-from bkctl.raft.raft_log import append_summary, file_scan, item_rows
-from bkctl.raft.raft_log.append_summary import AppendSummary
-from bkctl.raft.raft_log.batch import Item
-from bkctl.raft.raft_log.batch_replay import BatchReplay
-from bkctl.raft.raft_log.file_scan import Walk
+from bkctl.raft.raft_log.batches import append_summary, item_rows
+from bkctl.raft.raft_log.batches.append_summary import AppendSummary
+from bkctl.raft.raft_log.batches.batch import Item
+from bkctl.raft.raft_log.batches.batch_replay import BatchReplay
+from bkctl.raft.raft_log.files import file_scan
+from bkctl.raft.raft_log.files.file_scan import Walk
 from tests.raft.raft_log.writer import Batch, FileWriter
 from tests.support.raft.log_files import open_log
 from tests.support.raft.mutations import hostile_batch, mutate

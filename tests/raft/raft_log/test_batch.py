@@ -9,7 +9,7 @@ import lz4.block
 import pytest
 
 from bkctl.errors import CorruptionError
-from bkctl.raft.raft_log.batch import (
+from bkctl.raft.raft_log.batches.batch import (
     CLEAN,
     COMPACT,
     DELETE,

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import AccessError, CorruptionError, OpenFileLimitError, SourceError
-from bkctl.raft.raft_log.directory import LogFiles
-from bkctl.raft.raft_log.log_file import FileId, PlainFile, Queue, parse_name
+from bkctl.raft.raft_log.files.directory import LogFiles
+from bkctl.raft.raft_log.files.log_file import FileId, PlainFile, Queue, parse_name
 from tests.raft.raft_log.writer import FileWriter
 
 

@@ -9,10 +9,10 @@ import pytest
 
 from bkctl.codec.proto import eraftpb_pb2
 from bkctl.errors import CorruptionError, TempSpaceError
-from bkctl.raft.raft_log import batch_blocks
+from bkctl.raft.raft_log.batches import batch_blocks
 from bkctl.raft.raft_log.engine import PinnedRaftEngine, RaftEngineLog
+from bkctl.raft.raft_log.files.log_file import PlainFile
 from bkctl.raft.raft_log.log import StoreKey
-from bkctl.raft.raft_log.log_file import PlainFile
 from bkctl.raft.raft_log.unsupported import UnsupportedLogError
 from tests.raft.raft_log.logs import add, indexes, make_log, state
 from tests.raft.raft_log.writer import BEGIN, END, GROUP_KEY, MIDDLE, Batch, FileWriter, entry

@@ -8,7 +8,7 @@ import pytest
 
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.raft.raft_log.engine import PinnedRaftEngine
-from bkctl.raft.raft_log.log_file import PlainFile
+from bkctl.raft.raft_log.files.log_file import PlainFile
 from tests.raft.raft_log.logs import add, indexes, make_log
 from tests.raft.raft_log.writer import Batch, FileWriter
 from tests.support.raft.recycling import During, recycle

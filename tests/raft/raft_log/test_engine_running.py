@@ -12,8 +12,8 @@ from bkctl.errors import CancelledError
 from bkctl.process import heartbeat
 from bkctl.raft.raft_log import engine
 from bkctl.raft.raft_log.engine import PinnedRaftEngine
+from bkctl.raft.raft_log.files.log_reads import LogReads
 from bkctl.raft.raft_log.locate import EnginePlace
-from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.pin import pin_raft_log
 from bkctl.store.datadir.read_policy import PolicyReader
 from tests.raft.raft_log.logs import add, data, indexes, make_log

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import raft_serverpb_pb2
-from bkctl.raft.raft_log.batch_replay import BatchReplay
+from bkctl.raft.raft_log.batches.batch_replay import BatchReplay
+from bkctl.raft.raft_log.batches.region_index import RegionTable, pack_place
 from bkctl.raft.raft_log.engine import PinnedRaftEngine, RaftEngineLog
-from bkctl.raft.raft_log.file_scan import Walk
-from bkctl.raft.raft_log.log_file import FileId, LogFile, PlainFile, Queue, parse_name
-from bkctl.raft.raft_log.region_index import RegionTable, pack_place
+from bkctl.raft.raft_log.files.file_scan import Walk
+from bkctl.raft.raft_log.files.log_file import FileId, LogFile, PlainFile, Queue, parse_name
 from tests.raft.raft_log.reference_reader import Region, State, files, read_log
 from tests.raft.raft_log.simulator import KEYS, Simulator
 from tests.support.soak import rounds

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.raft.raft_log import batch_search as search
-from bkctl.raft.raft_log import file_scan as walk
-from bkctl.raft.raft_log.file_scan import Walk
-from bkctl.raft.raft_log.log_file import FileId, LogFile, PlainFile, Queue
+from bkctl.raft.raft_log.batches import batch_search as search
+from bkctl.raft.raft_log.files import file_scan as walk
+from bkctl.raft.raft_log.files.file_scan import Walk
+from bkctl.raft.raft_log.files.log_file import FileId, LogFile, PlainFile, Queue
 from tests.raft.raft_log.writer import Batch, FileWriter
 from tests.support.raft.log_files import open_log
 

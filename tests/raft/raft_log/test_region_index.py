@@ -6,7 +6,7 @@ from array import array
 
 import pytest
 
-from bkctl.raft.raft_log.region_index import HoleError, RegionTable, pack_place, split_place
+from bkctl.raft.raft_log.batches.region_index import HoleError, RegionTable, pack_place, split_place
 
 
 def table(keep: int | None = None) -> RegionTable:

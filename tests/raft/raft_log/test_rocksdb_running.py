@@ -10,8 +10,8 @@ from rocksdict import Options, Rdict
 
 from bkctl.errors import CorruptionError
 from bkctl.raft.raft_log import rocksdb
+from bkctl.raft.raft_log.files.log_reads import LogReads
 from bkctl.raft.raft_log.locate import RocksPlace
-from bkctl.raft.raft_log.log_reads import LogReads
 from bkctl.raft.raft_log.pin import pin_raft_log
 from bkctl.store.datadir.read_policy import PolicyReader, ReadPolicy
 from bkctl.store.snapshot import snapshot

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError
 from bkctl.raft.raft_apply.wal_refill import Refill
-from bkctl.raft.raft_log.file_scan import Walk
+from bkctl.raft.raft_log.files.file_scan import Walk
 from bkctl.raft.replayed_store import RaftSource
 from bkctl.source.stores import log_cache
 from bkctl.store.datadir.log_cache import LogCache

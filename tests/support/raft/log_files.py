@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bkctl.raft.raft_log.log_file import LogFile, PlainFile, parse_name
+from bkctl.raft.raft_log.files.log_file import LogFile, PlainFile, parse_name
 
 
 def open_log(path: Path) -> LogFile:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from bkctl.raft.raft_log.log_file import PlainFile
+from bkctl.raft.raft_log.files.log_file import PlainFile
 from tests.raft.raft_log.logs import add
 from tests.raft.raft_log.writer import Batch, FileWriter
 

@@ -73,14 +73,14 @@ raft.raft_apply.apply_process _BATCH
 raft.raft_apply.before_gap _TAKEN
 raft.raft_apply.encrypted_kv _BUFFER_BYTES:4096 _TAKEN
 raft.raft_apply.rocks_kv _BATCH_BYTES:64
-raft.raft_log.append_summary _STEP_ROWS:4 _MAX_ROWS:8
-raft.raft_log.batch_blocks _CACHE_BYTES:1024
-raft.raft_log.batch_search _CHUNK:4096
+raft.raft_log.batches.append_summary _STEP_ROWS:4 _MAX_ROWS:8
+raft.raft_log.batches.batch_blocks _CACHE_BYTES:1024
+raft.raft_log.batches.batch_search _CHUNK:4096
 raft.raft_log.engine _ITEMS_AHEAD:4
 raft.raft_log.excerpt _CHUNK_BYTES:64 _BATCH_BYTES:256
-raft.raft_log.file_scan _WINDOW:256
-raft.raft_log.item_rows _MIN_BATCHES
-raft.raft_log.region_index _GARBAGE
+raft.raft_log.files.file_scan _WINDOW:256
+raft.raft_log.batches.item_rows _MIN_BATCHES
+raft.raft_log.batches.region_index _GARBAGE
 regions.json_stream _CHUNK:64 _BATCH_CHARS:64
 regions.plan _BATCH
 repository.backup_dir.hashing_reader _CHUNK:64
@@ -176,8 +176,8 @@ pitr.replay.evidence.loss_signs MOST_RECORDS
 pitr.replay.evidence.row_audit _MOST_KEYS
 raft.raft_apply.apply_process _COPY_BYTES
 raft.raft_apply.encrypted_kv _RECORD_BYTES
-raft.raft_log.batch_blocks _ITEM_BYTES
-raft.raft_log.batch_search _WINDOW
+raft.raft_log.batches.batch_blocks _ITEM_BYTES
+raft.raft_log.batches.batch_search _WINDOW
 raft.raft_log.rocksdb_wal _CHUNK_BYTES
 regions.json_stream _ENCODING_BYTES
 repository.backup_dir.directory _SCHEMA_HEAD_BYTES

@@ -20,7 +20,14 @@ from pathlib import Path
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.reads import list_names, retried
 from bkctl.process.host_errors import read_failure
-from bkctl.raft.raft_log.log_file import FileId, LogFile, LogFileReader, OpenFile, Queue, parse_name
+from bkctl.raft.raft_log.files.log_file import (
+    FileId,
+    LogFile,
+    LogFileReader,
+    OpenFile,
+    Queue,
+    parse_name,
+)
 from bkctl.store.datadir.open_and_link import allow_descriptors
 
 _ATTEMPTS = 200

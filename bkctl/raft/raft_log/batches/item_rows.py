@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from bkctl.codec.strings import I64, U8, U64, Mask
-from bkctl.raft.raft_log.batch import (
+from bkctl.raft.raft_log.batches.batch import (
     CHECKSUM_SIZE,
     COMMAND_ITEM,
     COMPACT,
@@ -25,8 +25,8 @@ from bkctl.raft.raft_log.batch import (
     Item,
     read_items,
 )
-from bkctl.raft.raft_log.batch_run import BatchRun
-from bkctl.raft.raft_log.region_index import RAFT_STATE_KEY
+from bkctl.raft.raft_log.batches.batch_run import BatchRun
+from bkctl.raft.raft_log.batches.region_index import RAFT_STATE_KEY
 
 REGION, KIND, INDEX, COUNT, PLACE = range(5)
 STATE = 5

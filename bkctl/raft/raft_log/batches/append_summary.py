@@ -19,8 +19,16 @@ from collections.abc import Iterable, Iterator, Mapping
 import numpy as np
 
 from bkctl.codec.strings import I64, U64, Mask
-from bkctl.raft.raft_log.batch import CLEAN, COMPACT, ENTRIES, Item
-from bkctl.raft.raft_log.item_rows import COUNT, KIND, PLACE, REGION, STATE, ItemRows, join_rows
+from bkctl.raft.raft_log.batches.batch import CLEAN, COMPACT, ENTRIES, Item
+from bkctl.raft.raft_log.batches.item_rows import (
+    COUNT,
+    KIND,
+    PLACE,
+    REGION,
+    STATE,
+    ItemRows,
+    join_rows,
+)
 
 # Rows are reduced when this many have been added, or twice as many as remained the last time.
 _STEP_ROWS = 200_000

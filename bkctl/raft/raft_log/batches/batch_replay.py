@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from bkctl.errors import CorruptionError
-from bkctl.raft.raft_log.batch import CLEAN, COMPACT, DELETE, ENTRIES, PUT, Item
-from bkctl.raft.raft_log.region_index import HoleError, RegionTable
+from bkctl.raft.raft_log.batches.batch import CLEAN, COMPACT, DELETE, ENTRIES, PUT, Item
+from bkctl.raft.raft_log.batches.region_index import HoleError, RegionTable
 from bkctl.raft.raft_log.unsupported import unknown_number
 
 _GROUP_KEY = b"__\x01"

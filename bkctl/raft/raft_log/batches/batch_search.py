@@ -15,7 +15,7 @@ import numpy as np
 
 from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.raft.raft_log.batch import (
+from bkctl.raft.raft_log.batches.batch import (
     CHECKSUM_SIZE,
     COMMAND_ITEM,
     ENTRIES_ITEM,
@@ -23,7 +23,7 @@ from bkctl.raft.raft_log.batch import (
     LZ4,
     VALUE_ITEM,
 )
-from bkctl.raft.raft_log.log_file import LogFile
+from bkctl.raft.raft_log.files.log_file import LogFile
 
 _CHUNK = 4 << 20
 _STREAM = 1 << 20

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from bkctl.errors import CorruptionError
-from bkctl.raft.raft_log.batch import (
+from bkctl.raft.raft_log.batches.batch import (
     CHECKSUM_SIZE,
     HEADER,
     BatchHeader,
@@ -29,10 +29,10 @@ from bkctl.raft.raft_log.batch import (
     read_header,
     read_items,
 )
-from bkctl.raft.raft_log.batch_run import BatchRun, valid_batches
-from bkctl.raft.raft_log.batch_search import checksum, find_batch
-from bkctl.raft.raft_log.item_rows import ItemRows, read_rows, rows_of
-from bkctl.raft.raft_log.log_file import (
+from bkctl.raft.raft_log.batches.batch_run import BatchRun, valid_batches
+from bkctl.raft.raft_log.batches.batch_search import checksum, find_batch
+from bkctl.raft.raft_log.batches.item_rows import ItemRows, read_rows, rows_of
+from bkctl.raft.raft_log.files.log_file import (
     EXPERIMENTAL,
     MAX_HEADER_SIZE,
     FileFormat,

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Mapping
 
 from bkctl.errors import CorruptionError
-from bkctl.raft.raft_log.batch import (
+from bkctl.raft.raft_log.batches.batch import (
     CHECKSUM_SIZE,
     ENTRIES,
     HEADER,
@@ -19,8 +19,8 @@ from bkctl.raft.raft_log.batch import (
     read_items,
     read_spans,
 )
-from bkctl.raft.raft_log.log_file import LogFile
-from bkctl.raft.raft_log.region_index import split_place
+from bkctl.raft.raft_log.batches.region_index import split_place
+from bkctl.raft.raft_log.files.log_file import LogFile
 
 _CACHE_BYTES = 16 << 20
 _ITEM_BYTES = 300

@@ -35,7 +35,7 @@ import lz4.block
 
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import CorruptionError
-from bkctl.raft.raft_log.log_file import LogFile
+from bkctl.raft.raft_log.files.log_file import LogFile
 from bkctl.raft.raft_log.unsupported import MAX_PLAUSIBLE, unknown_number
 
 HEADER = struct.Struct(">QQ")

@@ -16,7 +16,7 @@ import numpy as np
 from fastcrc.crc32 import iso_hdlc
 
 from bkctl.codec.strings import I64
-from bkctl.raft.raft_log.batch import CHECKSUM_SIZE, HEADER, LZ4
+from bkctl.raft.raft_log.batches.batch import CHECKSUM_SIZE, HEADER, LZ4
 
 _ONES = 0xFFFFFFFF
 _MIN_SIZE = HEADER.size + CHECKSUM_SIZE + 1

@@ -1,0 +1,1 @@
+"""Parses and replays Raft Engine's log batches."""
