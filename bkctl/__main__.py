@@ -8,9 +8,10 @@ import gc
 import os
 import sys
 
-from bkctl.process import interrupts, streams
-from bkctl.process.open_files import raise_open_file_limit
-from bkctl.process.surroundings import name_unknown_user, trim_variables
+from bkctl.process import interrupts
+from bkctl.process.host import streams
+from bkctl.process.host.open_files import raise_open_file_limit
+from bkctl.process.host.surroundings import name_unknown_user, trim_variables
 
 
 def main() -> None:

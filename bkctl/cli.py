@@ -52,11 +52,12 @@ from bkctl.commands.runtime.remedies import PARAMS, with_remedy
 from bkctl.commands.runtime.store_groups import advising_groups
 from bkctl.commands.runtime.verdict import ending_as_admitted
 from bkctl.errors import BkctlError, MissingInputError, UsageError
-from bkctl.process import interrupts, phases, streams
+from bkctl.process import interrupts, phases
 from bkctl.process.bugs import WorkerBugError
 from bkctl.process.files.access import private_files
+from bkctl.process.host import streams
+from bkctl.process.host.surroundings import working_directory
 from bkctl.process.shortage import describe_failure, shortage_from_error
-from bkctl.process.surroundings import working_directory
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log, quiet, redaction, secrets
 from bkctl.ui.terminal import table_names as naming

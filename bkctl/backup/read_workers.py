@@ -19,7 +19,7 @@ from bkctl.backup.request import BackupRequest
 from bkctl.confirm.reads import Read, ReadJob, ReadResults, Totals, run_read_job
 from bkctl.errors import WorkerDiedError
 from bkctl.process.events import Listener
-from bkctl.process.pool import Emitted, JobLost, PoolEvent
+from bkctl.process.workers.pool import Emitted, JobLost, PoolEvent
 from bkctl.source.workers import Executor, StoreJob, backup_workers
 from bkctl.verdict.notice import Notify, routine
 

@@ -45,8 +45,8 @@ from bkctl.bench.scores import Scores
 from bkctl.bench.stores import END_TS, INCREMENT_TS, StoreKind, make_store, region_map_of
 from bkctl.errors import BkctlError, DamagedBackupError, StorageError, UsageError
 from bkctl.process import interrupts
-from bkctl.process.capacity import cores
 from bkctl.process.files.trees import OwnedFolder
+from bkctl.process.host.capacity import cores
 from bkctl.store.datadir.layout import is_encrypted, is_in_use, locate
 
 _FOLDER = "bkctl-bench-"

@@ -28,7 +28,7 @@ from msgspec import Struct, field
 
 from bkctl.clients.tikv import Services
 from bkctl.codec.proto.debug_service_pb2 import GetMetricsRequest
-from bkctl.process.capacity import backup_threads
+from bkctl.process.host.capacity import backup_threads
 
 MOST_SLOTS = 4
 _FEWEST_CORES = 2.0

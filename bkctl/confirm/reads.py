@@ -16,8 +16,9 @@ from msgspec import Struct, msgpack
 from bkctl.errors import BkctlError, CorruptionError
 from bkctl.keys import KeySet
 from bkctl.mvcc.entries.accounting import Accounting
-from bkctl.process import heartbeat, priority
+from bkctl.process import heartbeat
 from bkctl.process.events import OperationCounts
+from bkctl.process.host import priority
 from bkctl.process.shortage import describe_failure
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader

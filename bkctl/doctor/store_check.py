@@ -21,7 +21,7 @@ from bkctl.errors import (
     WorkerDiedError,
 )
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, split_versioned
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.regions.local_state import parse_region_record, parse_region_state_key

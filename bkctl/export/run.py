@@ -31,7 +31,7 @@ from bkctl.export.sources.task import RowExporter
 from bkctl.keys import KeyRange, KeySet
 from bkctl.process.events import Listener
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.pool import started_pool
+from bkctl.process.workers.pool import started_pool
 from bkctl.regions.plan import BackupRange
 from bkctl.remote.topology.backup_hosts import BackupHosts
 from bkctl.repository.backupmeta.meta import BackupFile

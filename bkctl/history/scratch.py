@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bkctl.errors import TempSpaceError
 from bkctl.process.folders import PrivateFolder, temp_file_errors
-from bkctl.process.sqlite_files import sqlite_files_in, sqlite_folder
-from bkctl.process.temp_space import mebibytes, ran_out_of_space, require_temp_space
+from bkctl.process.host.sqlite_files import sqlite_files_in, sqlite_folder
+from bkctl.process.host.temp_space import mebibytes, ran_out_of_space, require_temp_space
 
 _BUFFERED_ROWS = 64
 _BUFFERED_BYTES = 64 << 10

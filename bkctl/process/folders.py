@@ -28,7 +28,8 @@ from bkctl.errors import BkctlError, ShortageError, StorageError, TempSpaceError
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import IO_ERRNOS
 from bkctl.process.files.trees import OwnedFolder, not_owned, opened_folder
-from bkctl.process.host_errors import read_failure, unusable_work_dir
+from bkctl.process.host.host_errors import read_failure, unusable_work_dir
+from bkctl.process.host.temp_space import OWNER, ran_out_of_space, work_dir_of
 from bkctl.process.shortage import (
     DENIED_ERRNOS,
     SHORTAGE_ERRNOS,
@@ -36,7 +37,6 @@ from bkctl.process.shortage import (
     os_error_reason,
     write_error_advice,
 )
-from bkctl.process.temp_space import OWNER, ran_out_of_space, work_dir_of
 
 # Do not follow a symbolic link, and do not block on a named pipe.
 _OPEN_OWNER = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from bkctl.process.priority import are_workers_starved
+from bkctl.process.host.priority import are_workers_starved
 
 PERIOD_SECONDS = 20.0
 _SHOWN_SECONDS = 120

@@ -25,9 +25,11 @@ from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-from bkctl.process import priority, watchdog
+from bkctl.process import watchdog
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import IO_ERRNOS
+from bkctl.process.host import priority
+from bkctl.process.host.surroundings import inherit_working_directory, spawn_with_safe_path
 from bkctl.process.shortage import (
     NoThreadError,
     can_start_threads,
@@ -35,7 +37,6 @@ from bkctl.process.shortage import (
     is_memory_limited,
     shortage_from_error,
 )
-from bkctl.process.surroundings import inherit_working_directory, spawn_with_safe_path
 
 _SHIELDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _STDERR = 2

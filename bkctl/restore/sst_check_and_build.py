@@ -21,9 +21,9 @@ from bkctl.errors import BkctlError, CancelledError, CorruptionError, WorkerDied
 from bkctl.maintain.fetch.download import FetchMethod, FetchSettings, ReadyFile
 from bkctl.process import bugs, heartbeat
 from bkctl.process.files.reads import exists
-from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import Emitted, JobLost, PoolEvent, WorkerPool
 from bkctl.process.shortage import describe_failure
+from bkctl.process.workers.job_loop import JobLoop
+from bkctl.process.workers.pool import Emitted, JobLost, PoolEvent, WorkerPool
 from bkctl.restore.gc_fences import clear_fences, has_fences
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader

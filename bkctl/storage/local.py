@@ -32,8 +32,8 @@ from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.files.reads import DISK_ERRNOS, IO_ERRNOS, is_symlink, retried, retried_pread
 from bkctl.process.files.sync import fsync_directory
 from bkctl.process.files.trees import remove_reserved
+from bkctl.process.host.temp_space import work_dir_of
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
-from bkctl.process.temp_space import work_dir_of
 from bkctl.storage.base import (
     STAGING_FOLDER,
     DeniedError,

@@ -1,7 +1,7 @@
 """Build bkctl, all its extras and CPython as one file (`make single-file`).
 
-`bkctl/process/single_file.py` describes the file. The layer with CPython and the wheels is cached,
-so that a build after a change in bkctl takes seconds.
+`bkctl/process/host/single_file.py` describes the file. The layer with CPython and the wheels is
+cached, so that a build after a change in bkctl takes seconds.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from bkctl import __version__
-from bkctl.process.single_file import read_single_file
+from bkctl.process.host.single_file import read_single_file
 from examples.rescue import pins
 from tests.conftest import SampleStore
 from tests.examples.packaged import there_and_back

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import UsageError
-from bkctl.process.single_file import read_single_file, running_single_file
+from bkctl.process.host.single_file import read_single_file, running_single_file
 from examples.rescue.payload import sitecustomize
 from tests.support.examples.single_file import Host, pack
 

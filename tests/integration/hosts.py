@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from bkctl.process.single_file import UNPACK_DIR_VARIABLE
+from bkctl.process.host.single_file import UNPACK_DIR_VARIABLE
 from tests.integration.cluster import Cluster
 from tests.support.ssh_hosts import SshHosts
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from bkctl.maintain.fetch.download import FetchSettings
-from bkctl.process import capacity
+from bkctl.process.host import capacity
 from bkctl.restore.cluster.jobs.workers import worker_count
 
 V1 = "4:memory:/pod\n3:cpu,cpuacct:/pod\n"

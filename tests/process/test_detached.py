@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from bkctl.errors import UsageError, WorkerDiedError
-from bkctl.process.detached import call_detached
+from bkctl.process.workers.detached import call_detached
 from bkctl.storage.url import parse_storage
 
 
@@ -18,7 +18,7 @@ def test_the_step_outlives_the_callers_process_group(tmp_path):
     step = f"partial(kill_the_caller_and_write, {str(pipe)!r})"
     script = f"""
 from functools import partial
-from bkctl.process.detached import call_detached
+from bkctl.process.workers.detached import call_detached
 from tests.support.process.detached_steps import kill_the_caller_and_write
 call_detached('a test', {step})
 """

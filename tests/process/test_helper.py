@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CancelledError, CorruptionError
-from bkctl.process import helper
-from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.process.workers import helper
+from bkctl.process.workers.helper import Helper, HelperDiedError
 from tests.support.process.handlers import Handler
 
 
@@ -44,7 +44,7 @@ def test_a_process_exits_if_a_thread_runs_out_of_memory(asked: Helper) -> None:
 
 _WITH_SPARES = """
 import multiprocessing, threading
-from bkctl.process.helper import Helper, spare_helpers
+from bkctl.process.workers.helper import Helper, spare_helpers
 from tests.support.process.handlers import Handler
 
 joined = threading.Thread()

@@ -14,7 +14,7 @@ from bkctl.backup.parts.replica_selection import Waiting
 from bkctl.backup.pipeline import take_backup
 from bkctl.errors import RepositoryLockedError
 from bkctl.process import idle, processes
-from bkctl.process.pool import IDLE_SECONDS, WorkerPool, started_pool
+from bkctl.process.workers.pool import IDLE_SECONDS, WorkerPool, started_pool
 from bkctl.repository.locking.lock import Timing, repository_lock
 from bkctl.source.dispatch.local_executor import LocalExecutor, run_range_job
 from bkctl.source.locks import Timeout

@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bkctl.errors import WorkerDiedError
-from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, started_pool
+from bkctl.process.workers.job_loop import JobLoop
+from bkctl.process.workers.pool import Emitted, JobDone, JobLost, PoolEvent, started_pool
 from tests.process import jobs
 
 

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from bkctl.process import phases
-from bkctl.process.priority import are_workers_starved
+from bkctl.process.host.priority import are_workers_starved
 
 
 def test_a_long_read_shows_the_time_left():

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS, WAITING_SECONDS
-from bkctl.process.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
-from bkctl.process.worker import WorkerTarget
+from bkctl.process.workers.pool import Emitted, JobDone, JobLost, PoolEvent, WorkerPool
+from bkctl.process.workers.worker import WorkerTarget
 from tests.process import jobs
 from tests.support.forked import worker_ids
 
@@ -369,7 +369,7 @@ def test_cancelling_ends_a_worker_that_hangs(make_pool: MakePool, clock: Clock) 
 def test_closing_does_not_wait_for_a_worker_that_hangs(
     make_pool: MakePool, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bkctl.process.pool._POLL_SECONDS", 0.01)
+    monkeypatch.setattr("bkctl.process.workers.pool._POLL_SECONDS", 0.01)
     pool = make_pool(jobs.hang)
     pool.adjust_with(1)
     pool.submit("hang")

@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-from bkctl.process import priority
-from bkctl.process.helper import Helper
+from bkctl.process.host import priority
+from bkctl.process.workers.helper import Helper
 
 GROUP = Path("/proc/self/autogroup")
 

@@ -11,7 +11,7 @@ import sys
 import asyncssh
 import pytest
 
-from bkctl.process.surroundings import name_unknown_user
+from bkctl.process.host.surroundings import name_unknown_user
 from tests.support.ssh_hosts import SshHosts
 from tests.tidb.made import MadeTidb
 from tests.tidb.stores import START_TS, opened

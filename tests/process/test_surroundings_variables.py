@@ -8,7 +8,7 @@ import pytest
 from google.oauth2.credentials import Credentials
 
 from bkctl.errors import UsageError
-from bkctl.process.surroundings import trim_variables
+from bkctl.process.host.surroundings import trim_variables
 from bkctl.storage.azure.backend import _key_options
 from bkctl.storage.url import load_backend, open_storage, parse_storage
 from tests.storage.clouds import AZURE_KEY

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import TempSpaceError
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.temp_space import require_temp_space
 
 
 def test_more_than_the_volume_has_is_refused(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from bkctl.process import processes
-from bkctl.process.pool import WorkerPool
+from bkctl.process.workers.pool import WorkerPool
 
 _start = processes.start_shielded
 _get_context = multiprocessing.get_context

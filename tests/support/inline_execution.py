@@ -24,9 +24,9 @@ import typer.testing
 from bkctl.cli import app
 from bkctl.errors import BkctlError
 from bkctl.mvcc.scan import changed_files
-from bkctl.process.helper import Helper
-from bkctl.process.pool import Emitted, JobDone, PoolEvent, WorkerPool
 from bkctl.process.threads import Threads
+from bkctl.process.workers.helper import Helper
+from bkctl.process.workers.pool import Emitted, JobDone, PoolEvent, WorkerPool
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog import summary
@@ -92,7 +92,7 @@ def _replace(patch: pytest.MonkeyPatch, stand_ins: dict[type, type]) -> None:
 
 
 class _Helper:
-    """In-process replacements for the methods of `bkctl.process.helper.Helper`."""
+    """In-process replacements for the methods of `bkctl.process.workers.helper.Helper`."""
 
     _make: Callable[[], Any]
 

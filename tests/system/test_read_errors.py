@@ -22,7 +22,7 @@ from bkctl.errors import (
     UnsupportedStoreError,
 )
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.host_errors import rocksdb_host_failure
+from bkctl.process.host.host_errors import rocksdb_host_failure
 from bkctl.raft.raft_apply.rocks_kv import RocksKv
 from bkctl.source.gc_check import latest_pairs
 from bkctl.storage.local import LocalStorage

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.process.pool import JobLost, WorkerPool
+from bkctl.process.workers.pool import JobLost, WorkerPool
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage

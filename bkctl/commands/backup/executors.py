@@ -125,7 +125,7 @@ def local_workers(request: BackupRequest, jobs: int) -> Iterator[Executor]:
     display starts a thread. Each store also gets three subprocesses, for its WAL, its Raft log and
     its queries.
     """
-    from bkctl.process.helper import spare_helpers
+    from bkctl.process.workers.helper import spare_helpers
     from bkctl.source.workers import backup_workers
 
     if request.others:  # Otherwise, each store's helper would load these modules again.

@@ -23,7 +23,7 @@ from bkctl.commands.options.repository import Repository
 from bkctl.commands.options.store import Recovery, SourceAccess
 from bkctl.commands.options.time_range import Window
 from bkctl.commands.options.tls import TlsOptions
-from bkctl.process.surroundings import working_directory
+from bkctl.process.host.surroundings import working_directory
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Rescue

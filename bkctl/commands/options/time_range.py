@@ -12,7 +12,7 @@ from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_tim
 from bkctl.commands.framework.declare import FromClock, explain_point, option, parse_point, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import AccessError, UsageError
-from bkctl.process.host_errors import from_readable_stores
+from bkctl.process.host.host_errors import from_readable_stores
 from bkctl.store.datadir.last_write import last_write
 from bkctl.ui.terminal import log
 

@@ -90,7 +90,7 @@ def scan(
     output: Output,
 ) -> None:
     """Run `bkctl scan`: print the key-value pairs of a key range in a backup, up to --limit."""
-    from bkctl.process.heap import keep_memory
+    from bkctl.process.host.heap import keep_memory
     from bkctl.repository.read.chain_reader import BackupChoice
 
     check_choice(backup, backups.at, log_backup)

@@ -126,7 +126,7 @@ class BackedUpAccounts(Struct, frozen=True):
         from bkctl.export.sources import account_rows
         from bkctl.export.sources.from_chain import chain_contents
         from bkctl.process.events import Listener
-        from bkctl.process.pool import started_pool
+        from bkctl.process.workers.pool import started_pool
         from bkctl.restore.tidb.accounts import AccountsRequest, check_accounts
         from bkctl.source.model.context import RunContext
         from bkctl.source.workers import LocalExecutor, run_range_job

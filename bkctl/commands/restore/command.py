@@ -31,7 +31,7 @@ from bkctl.commands.restore.to_tidb import check_table_options, into_tidb
 from bkctl.commands.restore.ways_out import fitting_advice
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
-from bkctl.process.capacity import cores
+from bkctl.process.host.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.shell import shell_command

@@ -53,7 +53,7 @@ def put_back(
 
     A dry run only counts the keys that would change. Return the exit code.
     """
-    from bkctl.process.heap import keep_memory
+    from bkctl.process.host.heap import keep_memory
     from bkctl.restore.overwrite.run import put_back as put_keys_back
     from bkctl.ui.progress.transfer import TransferLine
 

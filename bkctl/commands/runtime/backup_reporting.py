@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from bkctl.commands.runtime.exit_codes import exit_code_of
 from bkctl.errors import BkctlError, CancelledError, UsageError
-from bkctl.process import streams
 from bkctl.process.events import Listener, Listeners, OperationCounts
+from bkctl.process.host import streams
 from bkctl.process.shortage import os_error_reason
 from bkctl.process.watchdog import WATCHDOG, finish_within
 from bkctl.ui.terminal import log, quiet, secrets

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from bkctl.commands.framework.declare import notify
-from bkctl.process.capacity import cores, default_workers, free_memory
 from bkctl.process.events import Listener, Listeners
+from bkctl.process.host.capacity import cores, default_workers, free_memory
 from bkctl.verdict.notice import routine
 
 JOBS_PER_CORE = 4

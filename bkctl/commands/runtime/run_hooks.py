@@ -19,10 +19,11 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from bkctl.process import interrupts, streams
+from bkctl.process import interrupts
 from bkctl.process.files.access import outside_umask
-from bkctl.process.helper import Handler, Helper, HelperDiedError
-from bkctl.process.open_files import inherited_open_file_limit
+from bkctl.process.host import streams
+from bkctl.process.host.open_files import inherited_open_file_limit
+from bkctl.process.workers.helper import Handler, Helper, HelperDiedError
 from bkctl.ui.terminal import log, redaction, secrets
 from bkctl.ui.terminal.output import exact
 

@@ -128,7 +128,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     """Run `bkctl verify`: check backups for corruption, optionally compare them with TiKV stores,
     and print the problems.
     """
-    from bkctl.process.sqlite_files import sqlite_files_in
+    from bkctl.process.host.sqlite_files import sqlite_files_in
     from bkctl.verify.verifier import Verifier
 
     if options.adopt:

@@ -17,10 +17,10 @@ from bkctl.errors import BkctlError
 from bkctl.export.formats.arrow import has_value_over, to_arrow_arrays, type_of
 from bkctl.export.formats.csv_sql import TextRows
 from bkctl.export.model.row_batch import RowBatch
-from bkctl.process import heap
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.page_cache import drop_synced
 from bkctl.process.folders import write_failure
+from bkctl.process.host import heap
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.tidb.schema.table_info import Column
 

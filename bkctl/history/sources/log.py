@@ -55,7 +55,7 @@ from bkctl.pitr.replay.evidence.witnesses import Witness
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.process.capacity import cores
+from bkctl.process.host.capacity import cores
 from bkctl.process.phases import waiting
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_excerpt import Excerpts

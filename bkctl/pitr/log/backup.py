@@ -34,7 +34,7 @@ from bkctl.pitr.log.spool import Progress, Spool
 from bkctl.pitr.log.unlisted import UnlistedFiles
 from bkctl.pitr.log.versions import LogVersion, commits_of, join_values, oldest_start, sortable
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.sqlite_files import sqlite_files_in
+from bkctl.process.host.sqlite_files import sqlite_files_in
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME

@@ -30,8 +30,8 @@ from bkctl.pitr.log.file_times import (
 from bkctl.pitr.log.metadata import LogPart, read_parts, times_of_parts
 from bkctl.process import phases
 from bkctl.process.folders import temp_file_errors
-from bkctl.process.sqlite_files import sqlite_folder
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.sqlite_files import sqlite_folder
+from bkctl.process.host.temp_space import require_temp_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.base import map_concurrently
 

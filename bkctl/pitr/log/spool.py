@@ -18,7 +18,7 @@ from operator import itemgetter
 from pathlib import Path
 
 from bkctl.process.folders import temp_file_errors
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.temp_space import require_temp_space
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import REQUEST_BYTES, NotFoundError, RandomReader, map_concurrently

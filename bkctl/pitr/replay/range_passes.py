@@ -35,8 +35,8 @@ from bkctl.pitr.replay.range_worker import (
     run_job,
 )
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import started_pool
+from bkctl.process.workers.job_loop import JobLoop
+from bkctl.process.workers.pool import started_pool
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.storage.url import StorageSpec

@@ -39,9 +39,10 @@ from msgspec import Struct, msgpack
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
 from bkctl.errors import CorruptionError, SourceError, StoreReadError
 from bkctl.keys import KeyRange, KeySet
-from bkctl.process import heartbeat, priority
+from bkctl.process import heartbeat
 from bkctl.process.files.reads import is_file
 from bkctl.process.folders import temp_file_errors
+from bkctl.process.host import priority
 from bkctl.process.threads import Threads
 from bkctl.raft.raft_apply.apply import Applier, ApplyLimit, ApplyProgress
 from bkctl.raft.raft_apply.log_position import LogPosition, find_log_position

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from bkctl.keys import KeySet
-from bkctl.process.heap import keep_memory
-from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.process.host.heap import keep_memory
+from bkctl.process.workers.helper import Helper, HelperDiedError
 from bkctl.raft.raft_apply.requests import (
     ApplyLog,
     BorrowEntries,

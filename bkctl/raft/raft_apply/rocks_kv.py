@@ -27,7 +27,7 @@ from rocksdict import (
 
 from bkctl.errors import BkctlError, CorruptionError, UnsupportedStoreError
 from bkctl.process.files.reads import is_dir
-from bkctl.process.host_errors import rocksdb_host_failure, rocksdb_message
+from bkctl.process.host.host_errors import rocksdb_host_failure, rocksdb_message
 from bkctl.sst.check.validation import validate_sst
 from bkctl.sst.format.file_reader import FileReader
 from bkctl.store.datadir.column_families import BLOB_FAMILY

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from bkctl.errors import SourceError, UnsupportedStoreError
 from bkctl.process.files.reads import is_dir, names_if_any, retried
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.raft.raft_log.files.log_file import Queue, parse_name
 from bkctl.store.datadir.last_write import last_write
 from bkctl.store.datadir.tikv_config import NAME, TikvConfig, read_config_in

@@ -22,14 +22,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.process import priority, progress
+from bkctl.process import progress
 from bkctl.process.bugs import WorkerBugError
 from bkctl.process.files.access import let_group_read
-from bkctl.process.open_files import raise_open_file_limit
-from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
+from bkctl.process.host import priority
+from bkctl.process.host.open_files import raise_open_file_limit
 from bkctl.process.processes import end_all
 from bkctl.process.shortage import describe_failure, shortage_from_error
-from bkctl.process.worker import Rest
+from bkctl.process.workers.pool import Again, Emitted, JobLost, PoolEvent, WorkerPool, started_pool
+from bkctl.process.workers.worker import Rest
 from bkctl.remote.dask.messages import Parcel, Question, Refused
 from bkctl.remote.dask.store import WorkerStore
 from bkctl.source.dispatch.executor import StoreJob

@@ -28,9 +28,9 @@ from msgspec import Struct
 
 from bkctl import __version__
 from bkctl.process import progress
-from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
+from bkctl.process.host.surroundings import with_safe_path
 from bkctl.process.processes import describe_exit
-from bkctl.process.surroundings import with_safe_path
+from bkctl.process.workers.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.remote.dask.messages import Parcel, Refused
 
 _RUN_AGENT = "import runpy; runpy.run_module('bkctl.remote.dask.agent', None, '__main__', True)"

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from bkctl.errors import ReaderLostError, SourceError, WorkerDiedError
 from bkctl.keys import KeyRange
 from bkctl.process.bugs import WorkerBugError
-from bkctl.process.pool import Again, JobLost, PoolEvent
+from bkctl.process.workers.pool import Again, JobLost, PoolEvent
 from bkctl.raft.histories import OldDisk
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.salvaged_stores import LeftOut, salvage_stores

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, UsageError, WorkerDiedError
 from bkctl.process import heartbeat
-from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.process.threads import Threads
+from bkctl.process.workers.pool import Again, Emitted, JobLost, PoolEvent
 from bkctl.remote.dask.cluster_file import ClusterStore
 from bkctl.remote.dask.remote import RemoteAgent, close_agents
 from bkctl.remote.dask.scheduler import DaskWorker, Scheduler, run_in_daemon_thread

@@ -31,7 +31,7 @@ from bkctl.errors import (
     missing_library,
 )
 from bkctl.process import phases, progress, watchdog
-from bkctl.process.priority import are_workers_starved
+from bkctl.process.host.priority import are_workers_starved
 from bkctl.remote.dask import bridge
 
 _CONNECT_SECONDS = 15.0

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from bkctl.process import progress
-from bkctl.process.pool import Again, Emitted, JobDone, JobLost, PoolEvent
+from bkctl.process.workers.pool import Again, Emitted, JobDone, JobLost, PoolEvent
 from bkctl.remote.dask.remote import RemoteAgent
 from bkctl.remote.dask.scheduler import Scheduler
 from bkctl.repository.backupmeta.names import MAX_WRITER

@@ -12,7 +12,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from bkctl.errors import BkctlError, SourceError, WorkerDiedError, missing_library
-from bkctl.process.capacity import default_workers
+from bkctl.process.host.capacity import default_workers
 from bkctl.process.threads import Threads
 from bkctl.raft.histories import OldDisk
 from bkctl.raft.stores import Stores

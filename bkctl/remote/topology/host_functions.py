@@ -16,8 +16,8 @@ A function that can fail replies with the reason, and otherwise with an empty li
 
 from __future__ import annotations
 
-from bkctl.process.priority import NICE
-from bkctl.process.single_file import UNPACK_DIR_VARIABLE
+from bkctl.process.host.priority import NICE
+from bkctl.process.host.single_file import UNPACK_DIR_VARIABLE
 from bkctl.remote.topology.protocol import COMMAND
 
 FUNCTIONS = rf"""

@@ -21,8 +21,8 @@ from typing import Any
 from msgspec import json
 
 from bkctl.errors import BkctlError
-from bkctl.process.capacity import cores, free_memory
 from bkctl.process.folders import PrivateFolder
+from bkctl.process.host.capacity import cores, free_memory
 from bkctl.remote.topology import protocol
 from bkctl.remote.topology.host_access import set_up_access
 from bkctl.remote.topology.protocol import LOOPBACK, Greeting, WorkerSettings

@@ -18,9 +18,9 @@ from msgspec import Struct
 from bkctl import __version__
 from bkctl.errors import UsageError
 from bkctl.process.files.ownership import check_found
+from bkctl.process.host.single_file import SingleFile, read_single_file, running_single_file
+from bkctl.process.host.temp_space import mebibytes
 from bkctl.process.shortage import os_error_reason
-from bkctl.process.single_file import SingleFile, read_single_file, running_single_file
-from bkctl.process.temp_space import mebibytes
 from bkctl.remote.topology.host_shell import HostShell
 from bkctl.remote.topology.login import INSTALL_DIR
 from bkctl.remote.topology.topology_file import Host

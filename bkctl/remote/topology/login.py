@@ -9,7 +9,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.process.single_file import running_single_file
+from bkctl.process.host.single_file import running_single_file
 
 INSTALL_DIR = "/opt/bkctl"
 """The virtual environment that the manual installs bkctl into."""

@@ -41,7 +41,7 @@ from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.maintain.fetch.progress import RANGE_COST, Advance, FileCounter, as_step
 from bkctl.process import interrupts
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.pool import WorkerPool
+from bkctl.process.workers.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.advice import Commands, how_to_resume, warn_of_stopped_stores

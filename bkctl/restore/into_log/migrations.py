@@ -31,7 +31,7 @@ from msgspec import Meta, Struct
 from bkctl.codec.proto.log_backup_pb2 import Migration
 from bkctl.errors import StorageError
 from bkctl.process import interrupts
-from bkctl.process.detached import call_detached
+from bkctl.process.workers.detached import call_detached
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.repository.catalog.log_backup import BASE, MIGRATIONS_FOLDER

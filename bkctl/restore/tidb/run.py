@@ -30,7 +30,7 @@ from bkctl.errors import Advice, DamagedBackupError, UsageError
 from bkctl.keys import NO_KEYS
 from bkctl.maintain.fetch.progress import Advance
 from bkctl.process import interrupts
-from bkctl.process.pool import WorkerPool
+from bkctl.process.workers.pool import WorkerPool
 from bkctl.remote.read_place import ReadPlace
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.lost_keys import advising_skip_damaged

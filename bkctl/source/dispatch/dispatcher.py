@@ -25,8 +25,8 @@ from bkctl.errors import (
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import BlockingLock
 from bkctl.process.events import DoneRange, Listener
-from bkctl.process.job_loop import JobLoop, Runner, may_repeat
-from bkctl.process.pool import Again, JobDone, JobLost, PoolEvent
+from bkctl.process.workers.job_loop import JobLoop, Runner, may_repeat
+from bkctl.process.workers.pool import Again, JobDone, JobLost, PoolEvent
 from bkctl.regions.plan import BackupRange
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, UncoveredKeys
 from bkctl.source.dispatch.coalesce_ranges import as_one, members_of

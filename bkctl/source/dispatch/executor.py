@@ -15,7 +15,7 @@ from msgspec import Struct
 from bkctl.errors import SourceError
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import StoreLockWatch
-from bkctl.process.job_loop import Runner
+from bkctl.process.workers.job_loop import Runner
 from bkctl.raft.histories import OldDisk
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.stores import Stores

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange
 from bkctl.mvcc.scan.lock_watch import LockWatch
 from bkctl.process.files.reads import IO_ERRNOS, names_if_any
-from bkctl.process.pool import PoolEvent, WorkerPool, started_pool
-from bkctl.process.worker import Rest
+from bkctl.process.workers.pool import PoolEvent, WorkerPool, started_pool
+from bkctl.process.workers.worker import Rest
 from bkctl.raft.histories import OldDisk
 from bkctl.raft.open_store import OpenStore
 from bkctl.raft.replayed_store import RaftSource

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import LowSpaceError
 from bkctl.keys import ALL_KEYS, KeySet
-from bkctl.process.capacity import cores
+from bkctl.process.host.capacity import cores
 from bkctl.raft.regions import ClusterRegions
 from bkctl.raft.salvaged_stores import SalvagedStores
 from bkctl.regions.plan import BackupRange, Plan

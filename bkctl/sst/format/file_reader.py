@@ -10,7 +10,7 @@ from typing import Protocol
 from bkctl.errors import BkctlError, CorruptionError, StorageError
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import IO_ERRNOS, retried, retried_pread
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS, os_error_reason
 
 Pread = Callable[[int, int, int], bytes]

@@ -23,7 +23,7 @@ from bkctl.errors import BkctlError, CorruptionError, StorageError, seen_from
 from bkctl.process.files.access import FOLDER_MODE
 from bkctl.process.files.reads import IO_ERRNOS, exists
 from bkctl.process.files.sync import sync_directory_at
-from bkctl.process.host_errors import rocksdb_message
+from bkctl.process.host.host_errors import rocksdb_message
 from bkctl.process.shortage import (
     SHORTAGE_ERRNOS,
     os_error_reason,

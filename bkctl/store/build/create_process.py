@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, WorkerDiedError
-from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.process.workers.helper import Helper, HelperDiedError
 
 if TYPE_CHECKING:
     from typing import Self

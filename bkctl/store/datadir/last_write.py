@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from bkctl.process.files.reads import names_if_any, status_of
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 
 _MAX_SECONDS = float(1 << 36)  # fits a TSO
 

@@ -31,7 +31,7 @@ from bkctl.errors import (
 )
 from bkctl.process.files.reads import exists, is_dir, list_names, names_if_any
 from bkctl.process.files.small import read_small
-from bkctl.process.host_errors import from_readable_stores, read_failure
+from bkctl.process.host.host_errors import from_readable_stores, read_failure
 from bkctl.store.datadir.damage import WITH_NEWEST_MANIFEST
 from bkctl.store.datadir.open_and_link import is_open, reading
 from bkctl.store.datadir.tikv_config import read_tikv_config

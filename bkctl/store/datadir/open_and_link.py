@@ -18,8 +18,8 @@ from bkctl.errors import CorruptionError, OpenFileLimitError, SourceError
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import IO_ERRNOS, exists, retried, retried_pread
 from bkctl.process.files.small import open_regular, read_small
-from bkctl.process.host_errors import read_failure
-from bkctl.process.open_files import count_open_files, raise_soft_limit
+from bkctl.process.host.host_errors import read_failure
+from bkctl.process.host.open_files import count_open_files, raise_soft_limit
 from bkctl.process.shortage import DENIED_ERRNOS, SHORTAGE_ERRNOS
 from bkctl.store.format.manifest import MAX_BYTES
 

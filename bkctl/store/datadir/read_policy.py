@@ -19,10 +19,11 @@ from pathlib import Path
 from msgspec import Struct, json
 
 from bkctl.errors import StorageError
-from bkctl.process import heartbeat, priority
+from bkctl.process import heartbeat
 from bkctl.process.files import page_cache
 from bkctl.process.files.reads import retried_pread
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host import priority
+from bkctl.process.host.host_errors import read_failure
 from bkctl.process.rate_limit import RateLimit, TokenBucket
 
 SNAPSHOT_PREFIX = "bkctl-view-"

@@ -20,7 +20,7 @@ from bkctl.codec import toml_text
 from bkctl.errors import DamagedStoreError, SourceError, StoreReadError
 from bkctl.process.files.reads import exists
 from bkctl.process.files.small import read_small
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 
 NAME = "last_tikv.toml"
 _MAX_BYTES = 4 << 20

@@ -11,7 +11,7 @@ from rocksdict import AccessType, Rdict, ReadOptions
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError, StoreReadError
 from bkctl.process.files.reads import is_dir
-from bkctl.process.host_errors import read_failure, rocksdb_host_failure, rocksdb_message
+from bkctl.process.host.host_errors import read_failure, rocksdb_host_failure, rocksdb_message
 from bkctl.store.datadir.column_families import BLOB_FAMILY, require_families
 from bkctl.store.datadir.read_policy import UNRESTRICTED, begin_reading
 from bkctl.store.datadir.snapshot_files import open_plain

@@ -12,7 +12,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from bkctl.errors import BkctlError, CorruptionError, StorageError
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.store.db.database import Database
 from bkctl.store.db.encrypted_fallback_scan import MemoryScan
 from bkctl.store.scan.batch_scan import ScanReaders

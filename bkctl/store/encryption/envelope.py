@@ -24,7 +24,7 @@ from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.small import read_small
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.store.encryption.master_key import MasterKeys
 
 HEADER_SIZE = 16

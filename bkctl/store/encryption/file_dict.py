@@ -35,7 +35,7 @@ from bkctl.codec.varint import decode_uvarint
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.reads import retried, retried_pread
 from bkctl.process.files.small import open_regular
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.store.encryption.envelope import HEADER_SIZE, LOG_VERSION, open_envelope, parse_header
 from bkctl.store.encryption.master_key import MasterKeys
 

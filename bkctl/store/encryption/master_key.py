@@ -20,7 +20,7 @@ from pathlib import Path
 from bkctl.errors import SourceError
 from bkctl.process.files.reads import exists
 from bkctl.process.files.small import read_small
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.store.datadir.tikv_config import TikvConfig
 from bkctl.store.encryption.kms import KEY_SIZE, parse_data_key, unwrap_advice
 

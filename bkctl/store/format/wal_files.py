@@ -15,7 +15,7 @@ from bkctl.errors import SourceError
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import exists, is_symlink, list_names, retried
 from bkctl.process.files.small import open_regular
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 
 # How far the number of a new WAL file may be from the next file number in the MANIFEST. Beyond it,
 # a file is missed, which either ends the WAL a moment earlier or is reported as a gap.

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, ReadError, StorageError, UnsupportedStoreError
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.sst.read.key_expansion import Suffixes
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.scan.decoded_blocks import UnreadableError

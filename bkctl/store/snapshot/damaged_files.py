@@ -19,7 +19,7 @@ from itertools import pairwise
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, StorageError, StoreReadError
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.temp_space import require_temp_space
 from bkctl.sst.format.file_reader import FileReader, SstSource
 from bkctl.sst.format.footer import is_magic
 from bkctl.store.datadir.column_families import BLOB_FAMILY

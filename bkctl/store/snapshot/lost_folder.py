@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, CorruptionError, StorageError
 from bkctl.process.files.reads import is_dir
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DATA_END, DATA_START, LOST, UncertainKeys
 from bkctl.store.datadir.open_and_link import reading
 from bkctl.store.format.manifest import LiveFile

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec import Struct
 
 from bkctl.errors import BkctlError, CorruptionError
-from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.process.workers.helper import Helper, HelperDiedError
 from bkctl.store.datadir.store_ident import IDENT_KEY
 from bkctl.user_data import private_key
 

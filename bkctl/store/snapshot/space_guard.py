@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from bkctl.errors import BkctlError, CancelledError, LowSpaceError, ShortageError, TempSpaceError
 from bkctl.process.files.reads import is_dir
 from bkctl.process.folders import temp_file_errors
-from bkctl.process.temp_space import OWNER, mebibytes, objecting
+from bkctl.process.host.temp_space import OWNER, mebibytes, objecting
 from bkctl.store.datadir.column_families import BLOB_FAMILY
 from bkctl.store.datadir.open_and_link import is_open
 from bkctl.store.datadir.released_files import mark_guarded, mark_released, mark_stopped

@@ -15,8 +15,8 @@ from bkctl.codec.log import write_records
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process import phases
 from bkctl.process.folders import temp_file_errors
-from bkctl.process.heap import reusing_large_blocks
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.heap import reusing_large_blocks
+from bkctl.process.host.temp_space import require_temp_space
 from bkctl.store.datadir.damage import DamageLog, UncertainKeys
 from bkctl.store.datadir.layout import StoreLayout, newest_options
 from bkctl.store.datadir.read_policy import PolicyReader

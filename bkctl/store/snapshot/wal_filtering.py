@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import BkctlError, CancelledError
-from bkctl.process import priority
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import exists
-from bkctl.process.heap import keep_memory
-from bkctl.process.helper import Helper, HelperDiedError
+from bkctl.process.host import priority
+from bkctl.process.host.heap import keep_memory
+from bkctl.process.workers.helper import Helper, HelperDiedError
 from bkctl.store.datadir.open_and_link import descriptor_path, reading
 from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.wal_reader import WalProgress, WalSummary

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from bkctl.errors import CorruptionError
 from bkctl.process.files.reads import is_dir
-from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.process.host_errors import rocksdb_host_failure, rocksdb_message
+from bkctl.process.host.host_errors import rocksdb_host_failure, rocksdb_message
+from bkctl.process.workers.helper import Helper, HelperDiedError
 from bkctl.store.datadir.read_policy import begin_reading
 from bkctl.store.datadir.snapshot_files import is_encrypted_snapshot
 from bkctl.store.snapshot.probe_process import reader_death_error

@@ -19,11 +19,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, TempSpaceError
-from bkctl.process import phases, priority
+from bkctl.process import phases
 from bkctl.process.folders import temp_file_errors
-from bkctl.process.heap import keep_memory
-from bkctl.process.helper import Helper, HelperDiedError
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host import priority
+from bkctl.process.host.heap import keep_memory
+from bkctl.process.host.temp_space import require_temp_space
+from bkctl.process.workers.helper import Helper, HelperDiedError
 from bkctl.store.datadir.read_policy import PolicyReader
 from bkctl.store.format.manifest import ColumnFamily, LiveFile
 from bkctl.store.format.wal_files import matching_files

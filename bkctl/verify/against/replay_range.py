@@ -23,7 +23,7 @@ from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.replay.comparing.comparison import Sides, logged_in, sides_of
 from bkctl.pitr.replay.comparing.differences import Certainty, ReplayCounts
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.process.sqlite_files import sqlite_files_in
+from bkctl.process.host.sqlite_files import sqlite_files_in
 from bkctl.regions.plan import to_data_bounds
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.repository.read.chain_reader import ChainReader

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import DoneRange, Listener
-from bkctl.process.job_loop import JobLoop, Runner
-from bkctl.process.pool import JobDone, JobLost, PoolEvent, WorkerPool
+from bkctl.process.workers.job_loop import JobLoop, Runner
+from bkctl.process.workers.pool import JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch

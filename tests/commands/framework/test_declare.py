@@ -162,7 +162,7 @@ def test_default_jobs_are_half_of_the_cores(
     cores: int, jobs: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(cores)), raising=False)
-    monkeypatch.setattr("bkctl.process.capacity._groups", lambda controller: ())
+    monkeypatch.setattr("bkctl.process.host.capacity._groups", lambda controller: ())
     monkeypatch.setattr("bkctl.commands.runtime.job_count.free_memory", lambda: 8 << 30)
     assert default_jobs() == jobs
     monkeypatch.setattr("bkctl.commands.runtime.job_count.free_memory", lambda: 2 << 30)

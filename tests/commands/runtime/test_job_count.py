@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.process.pool import started_pool
+from bkctl.process.workers.pool import started_pool
 from tests.conftest import SampleStore
 from tests.support.console import Outcome, bkctl
 

@@ -234,7 +234,7 @@ def test_signals_during_shutdown_do_not_change_the_exit_code(
 
 _HUNG_UP = """
 import os, signal, sys
-from bkctl.process.job_loop import JobLoop
+from bkctl.process.workers.job_loop import JobLoop
 submit = JobLoop.submit
 
 def hung_up(self, job):

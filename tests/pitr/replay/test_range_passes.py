@@ -9,7 +9,7 @@ from bkctl.pitr.log import part_index, sorting
 from bkctl.pitr.log.spool import Spool
 from bkctl.pitr.replay import gaps, range_passes
 from bkctl.pitr.replay.evidence import commit_counts
-from bkctl.process.temp_space import objecting
+from bkctl.process.host.temp_space import objecting
 from tests.pitr.replay.random_logs import changes, replay, write_log
 from tests.support.br.table_backups import ddl_job
 from tests.support.pitr.scenes import FULL, Scene, definition

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.process.helper import Activity
+from bkctl.process.workers.helper import Activity
 from tests.storage.servers import free_port, gcs_emulator
 from tests.support.console import NO_HOME
 

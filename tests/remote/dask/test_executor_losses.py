@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.errors import CancelledError, CorruptionError, SourceError
 from bkctl.process.events import Listener
-from bkctl.process.pool import Again, Emitted, JobDone, JobLost, PoolEvent
+from bkctl.process.workers.pool import Again, Emitted, JobDone, JobLost, PoolEvent
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus
 from bkctl.raft.replica_choice import Choice, ReplicaCandidate
 from bkctl.regions.plan import BackupRange

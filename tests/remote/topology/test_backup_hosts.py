@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.commands.options import topology
-from bkctl.process.priority import NICE
+from bkctl.process.host.priority import NICE
 from bkctl.remote.dask import host_pool
 from bkctl.remote.topology import executor
 from bkctl.storage.local import LocalReader

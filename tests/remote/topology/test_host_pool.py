@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import Emitted, JobDone
+from bkctl.process.workers.job_loop import JobLoop
+from bkctl.process.workers.pool import Emitted, JobDone
 from bkctl.remote.topology.executor import RemoteCluster, topology_executor
 from bkctl.remote.topology.login import Login
 from bkctl.remote.topology.topology_file import read_topology

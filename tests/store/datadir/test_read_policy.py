@@ -15,10 +15,11 @@ import pytest
 from msgspec import structs
 from rocksdict import Options, Rdict
 
-from bkctl.process import heartbeat, priority
+from bkctl.process import heartbeat
 from bkctl.process.files import page_cache
-from bkctl.process.helper import Helper
+from bkctl.process.host import priority
 from bkctl.process.rate_limit import TokenBucket
+from bkctl.process.workers.helper import Helper
 from bkctl.repository.backup_dir.report import Report
 from bkctl.store.datadir.layout import locate
 from bkctl.store.datadir.priority import Priority

@@ -14,7 +14,7 @@ from bkctl.codec.log import BLOCK_SIZE, BrokenLogError, write_records
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.varint import decode_uvarint, encode_uvarint
 from bkctl.errors import CorruptionError, LowSpaceError
-from bkctl.process.helper import Helper
+from bkctl.process.workers.helper import Helper
 from bkctl.store.datadir.layout import locate
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.format import wal_chunks, wal_filter, wal_writes

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import CorruptionError, SourceError
-from bkctl.process.priority import NICE
+from bkctl.process.host.priority import NICE
 from bkctl.store.datadir.priority import Priority
 from bkctl.store.db.encrypted_database import EncryptedDatabase
 from bkctl.store.db.open_database import open_database

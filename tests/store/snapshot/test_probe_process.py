@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 
-from bkctl.process.helper import HelperDiedError
+from bkctl.process.workers.helper import HelperDiedError
 from bkctl.store.snapshot import probe_process
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from bkctl.codec.memcomparable import encode
 from bkctl.errors import LowSpaceError, TempSpaceError
-from bkctl.process.temp_space import require_temp_space
+from bkctl.process.host.temp_space import require_temp_space
 from bkctl.store.datadir.layout import locate
 from bkctl.store.datadir.volume import Volume
 from bkctl.store.db.database import Database

@@ -18,7 +18,7 @@ from bkctl.codec.cipher import random_cipher
 from bkctl.codec.log import BLOCK_SIZE, write_records
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.helper import Helper
+from bkctl.process.workers.helper import Helper
 from bkctl.store.datadir import open_and_link
 from bkctl.store.datadir.log_cache import CACHE_PREFIX, LogCache
 from bkctl.store.format import memtable, wal_chunks

@@ -10,7 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from bkctl.process.single_file import read_single_file
+from bkctl.process.host.single_file import read_single_file
 from examples.rescue import archive, pins
 
 INTERPRETER = f"""#!/bin/sh

@@ -25,7 +25,7 @@ from types import SimpleNamespace
 from bkctl.clients.ingest.splitting import keys_per_scattered_region
 from bkctl.clients.tikv import StoreClient
 from bkctl.codec.memcomparable import encode
-from bkctl.process.pool import Emitted, JobDone
+from bkctl.process.workers.pool import Emitted, JobDone
 from bkctl.regions.region import Peer, Region, RegionEpoch
 from bkctl.remote.dask import bridge
 from bkctl.remote.dask.cluster_file import ClusterStore

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.reads import list_names, retried
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.raft.raft_log.files.log_file import (
     FileId,
     LogFile,

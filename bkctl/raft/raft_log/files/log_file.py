@@ -27,7 +27,7 @@ from msgspec import Struct
 from bkctl.errors import CorruptionError
 from bkctl.process.files.closing import close_descriptor
 from bkctl.process.files.reads import retried_pread
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.raft.raft_log.unsupported import MAX_PLAUSIBLE, UnsupportedLogError
 from bkctl.sst.format.file_reader import Pread
 

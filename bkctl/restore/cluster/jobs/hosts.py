@@ -11,8 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from bkctl.clients.tikv import StoreClient
-from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import Emitted
+from bkctl.process.workers.job_loop import JobLoop
+from bkctl.process.workers.pool import Emitted
 from bkctl.remote.dask.messages import Refused
 from bkctl.remote.read_place import ReadPlace
 from bkctl.remote.topology.backup_hosts import chain_samples

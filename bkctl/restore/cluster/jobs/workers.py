@@ -18,11 +18,11 @@ from bkctl.clients.connections.routes import alternatives
 from bkctl.clients.health.blocked_stores import known_blocked
 from bkctl.clients.pd import PdClient
 from bkctl.maintain.fetch.download import DEFAULT_JOBS, FetchSettings
-from bkctl.process.capacity import cores, memory
 from bkctl.process.folders import PrivateFolder
-from bkctl.process.job_loop import JobLoop
-from bkctl.process.pool import WorkerPool
+from bkctl.process.host.capacity import cores, memory
 from bkctl.process.processes import can_fork
+from bkctl.process.workers.job_loop import JobLoop
+from bkctl.process.workers.pool import WorkerPool
 from bkctl.remote.dask.messages import Refused
 from bkctl.restore.cluster.checks.preflight import Layout
 from bkctl.restore.cluster.jobs.host_worker import HostContext, HostJob, Target, run_host_job

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 from bkctl.errors import WorkerDiedError
-from bkctl.process.pool import Again, Emitted, JobLost, PoolEvent
+from bkctl.process.workers.pool import Again, Emitted, JobLost, PoolEvent
 
 _POLL_SECONDS = 0.2
 _MOST_ATTEMPTS = 3
@@ -26,7 +26,7 @@ def may_repeat(lost: JobLost, attempts: int, *, has_begun: bool = True) -> bool:
 class Runner(Protocol):
     """An interface for queuing jobs on worker processes and receiving their progress events.
 
-    `bkctl.process.pool.WorkerPool` implements it.
+    `bkctl.process.workers.pool.WorkerPool` implements it.
     """
 
     @property

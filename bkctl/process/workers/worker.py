@@ -21,8 +21,8 @@ from typing import Any, Protocol
 
 from bkctl.process import heartbeat, processes
 from bkctl.process.bugs import WorkerBugError
-from bkctl.process.heap import keep_memory
 from bkctl.process.heartbeat import Watchdog
+from bkctl.process.host.heap import keep_memory
 from bkctl.process.shared import Heartbeats
 
 READY, EVENT, FREE, DONE, BUG = "ready", "event", "free", "done", "bug"

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 
 from bkctl.errors import BkctlError, WorkerDiedError
-from bkctl.process.surroundings import with_safe_path
+from bkctl.process.host.surroundings import with_safe_path
 
 _RUN = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
 

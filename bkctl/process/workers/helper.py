@@ -30,7 +30,7 @@ from bkctl.errors import (
 from bkctl.process import heartbeat, phases, processes, progress
 from bkctl.process.bugs import WorkerBugError
 from bkctl.process.heartbeat import SILENT_SECONDS, STOPPING_SECONDS
-from bkctl.process.host_errors import read_failure
+from bkctl.process.host.host_errors import read_failure
 from bkctl.process.shared import Heartbeats, shared
 from bkctl.process.shortage import describe_failure, shortage_from_error
 

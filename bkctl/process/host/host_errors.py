@@ -22,6 +22,7 @@ from bkctl.errors import (
     UnsupportedStoreError,
 )
 from bkctl.process.files.reads import IO_ERRNOS
+from bkctl.process.host.temp_space import ran_out_of_space, work_dir_of
 from bkctl.process.shortage import (
     DENIED_ERRNOS,
     SHORTAGE_ERRNOS,
@@ -29,7 +30,6 @@ from bkctl.process.shortage import (
     error_in_message,
     os_error_reason,
 )
-from bkctl.process.temp_space import ran_out_of_space, work_dir_of
 
 _AS_TIKV = "run bkctl as the user that TiKV runs as"
 _CHECK_DISK = "check the disk or the mount, and the kernel log"

@@ -30,12 +30,12 @@ from msgspec import Struct
 from bkctl.errors import WorkerDiedError
 from bkctl.process import phases, processes, progress
 from bkctl.process.bugs import WorkerBugError
-from bkctl.process.capacity import cores
 from bkctl.process.heartbeat import SILENT_SECONDS
+from bkctl.process.host.capacity import cores
 from bkctl.process.idle import checked_in_pauses
 from bkctl.process.processes import describe_exit
 from bkctl.process.shared import shared
-from bkctl.process.worker import BUG, EVENT, FREE, READY, Worker, WorkerTarget
+from bkctl.process.workers.worker import BUG, EVENT, FREE, READY, Worker, WorkerTarget
 
 MAX_IDLE_WORKERS = 10
 IDLE_SECONDS = 30.0

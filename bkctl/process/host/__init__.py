@@ -1,0 +1,1 @@
+"""Finds out what this host offers, and explains what it lacks."""
