@@ -13,7 +13,7 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from bkctl.codec.json_struct import Hex
+from bkctl.codec.text.json_struct import Hex
 from bkctl.user_data import private, private_key
 
 _Interval = tuple[bytes, bytes | None]

@@ -19,8 +19,8 @@ from pathlib import Path, PurePosixPath
 
 from google.protobuf.descriptor import Descriptor
 
-from bkctl.codec import toml_text
 from bkctl.codec.proto import backup_pb2, log_backup_pb2, raft_cmdpb_pb2
+from bkctl.codec.text import toml_text
 from bkctl.errors import CorruptionError
 from bkctl.mvcc.format.lock import Lock, parse_lock
 from bkctl.mvcc.format.write import WriteRecord, parse_write

@@ -27,7 +27,7 @@ from bkctl.store.datadir.store_ident import StoreIdent
 from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 def follow_replica_findings(

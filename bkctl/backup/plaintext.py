@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bkctl.backup.request import BackupRequest
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.storage.base import Storage
 
 _OR_PLAINTEXT = (

@@ -17,7 +17,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.verdict.decision import Verdict
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class BackupRequest(SourceRequest, frozen=True, kw_only=True):

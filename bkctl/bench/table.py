@@ -14,7 +14,7 @@ from bkctl.bench.results import (
     Result,
     Series,
 )
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page
 

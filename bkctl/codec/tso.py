@@ -9,7 +9,7 @@ import re
 import time
 from datetime import UTC, datetime, timedelta
 
-from bkctl.codec.duration import parse_duration_ms
+from bkctl.codec.text.duration import parse_duration_ms
 from bkctl.errors import UsageError
 
 LOGICAL_BITS = 18

@@ -34,7 +34,7 @@ from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 # A table that is newer than the full backup is cut after this many stored bytes.
 _MOST_CHANGES = 64 << 20

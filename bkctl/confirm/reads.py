@@ -32,7 +32,7 @@ from bkctl.storage.metrics import Metrics
 from bkctl.storage.url import OpenedStorage, StorageSpec
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 Totals = tuple[int, int, int]
 """The fields of `Sums`, whose module would load gRPC into each worker."""

@@ -54,7 +54,7 @@ from bkctl.storage.metrics import Metrics, MetricsStorage
 from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 # The unchanged data needs no download, and is all compared between two weekly full backups.
 _UNCHANGED_SHARE, _LEAST_BYTES = 1 / 6, 256 << 10

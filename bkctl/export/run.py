@@ -15,7 +15,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.export.loading.load_files import load_files
 from bkctl.export.loading.load_script import ZoneSamples, describe_time_zone

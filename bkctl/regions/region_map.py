@@ -14,7 +14,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from bkctl.codec.json_struct import Count
+from bkctl.codec.text.json_struct import Count
 from bkctl.keys import KeyRange
 from bkctl.regions.region import Peer, Region, RegionEpoch
 

@@ -21,7 +21,7 @@ from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.scratch import append_iv, open_scratch
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 def has_fences(values: ByteStrings) -> bool:

@@ -36,7 +36,7 @@ from bkctl.verify.files.file import Finding
 if TYPE_CHECKING:
     from typing import Self
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 _FILES_AT_ONCE = 512

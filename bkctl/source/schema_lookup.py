@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.errors import (
     AccessError,
     BkctlError,

@@ -200,7 +200,9 @@ def log_cache(work_dir: Path | None, *, is_local: bool) -> Iterator[LogCache]:
 
     Unless the stores are local, each host supplies the directory.
     """
-    from bkctl.codec.cipher import random_cipher  # It loads OpenSSL, which most runs do not need.
+    from bkctl.codec.encryption.cipher import (
+        random_cipher,  # It loads OpenSSL, which most runs do not need.
+    )
 
     with PrivateFolder(CACHE_PREFIX, work_dir) if is_local else contextlib.nullcontext() as folder:
         yield LogCache(folder, random_cipher())

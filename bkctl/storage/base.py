@@ -34,7 +34,7 @@ from bkctl.storage.on_host import this_host
 if TYPE_CHECKING:
     from typing import Self
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 TEMPORARY_PREFIX = ".bkctl-tmp-"
 STAGING_FOLDER = ".bkctl-staging"

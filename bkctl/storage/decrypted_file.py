@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import StorageError
 from bkctl.sst.write.writer import FinishedSst
 from bkctl.store.datadir.memfd import MemoryFile

@@ -12,7 +12,7 @@ from bkctl.storage.scratch import TRAILER_SIZE, ScratchReader
 from bkctl.storage.wrapping import WrappedStorage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class OverlayStorage(WrappedStorage):

@@ -17,7 +17,7 @@ from bkctl.sst.format.file_reader import FileReader
 from bkctl.storage.base import RandomReader
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 TRAILER_SIZE = 16
 """The number of bytes by which an encrypted file is longer than its content."""
@@ -27,7 +27,7 @@ def scratch_cipher(is_needed: bool) -> Cipher | None:
     """Return a new key for temporary files if one `is_needed`."""
     if not is_needed:
         return None
-    from bkctl.codec.cipher import random_cipher  # slow to load
+    from bkctl.codec.encryption.cipher import random_cipher  # slow to load
 
     return random_cipher()
 

@@ -68,7 +68,7 @@ from bkctl.verify.jobs.messages import JobResult, ReplayJob
 from bkctl.verify.result import Verification, distinct
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.raft.stores import Stores
     from bkctl.repository.read.chain_reader import ChainReader
     from bkctl.source.workers import Workers

@@ -42,7 +42,7 @@ from bkctl.verify.jobs.dispatcher import VerifyWorkers
 from bkctl.verify.jobs.messages import CompareJob, JobResult
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.raft.stores import Stores
 
 

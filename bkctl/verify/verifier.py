@@ -83,7 +83,7 @@ from bkctl.verify.store_comparison import StoreComparison
 if TYPE_CHECKING:
     from typing import Self
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _SHOWN_FILES = 5
 _NO_LOG_KEY = (

@@ -12,7 +12,7 @@ import pytest
 from msgspec import structs
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import SourceError, StorageError
 from bkctl.maintain.merge.merge import MergeRequest, merge
 from bkctl.process.events import DoneRange

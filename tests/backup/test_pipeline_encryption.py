@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange
 from bkctl.maintain.merge.merge import MergeRequest, merge

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.backup_dir.checkpoint import (
     FinishedRange,
     read_checkpoints,

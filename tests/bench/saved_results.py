@@ -16,7 +16,7 @@ from bkctl.bench.results import (
     Findings,
     Result,
 )
-from bkctl.codec.json_struct import convert
+from bkctl.codec.text.json_struct import convert
 
 _BACKUPS = (FULL, INCREMENTAL, READ_ALL)
 

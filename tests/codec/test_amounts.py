@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.codec.duration import parse_duration
-from bkctl.codec.size import parse_size
+from bkctl.codec.text.duration import parse_duration
+from bkctl.codec.text.size import parse_size
 from bkctl.errors import UsageError
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import IV_SIZE, KEY_SIZES, Cipher, make_cipher
+from bkctl.codec.encryption.cipher import IV_SIZE, KEY_SIZES, Cipher, make_cipher
 from bkctl.errors import UsageError
 
 # NIST SP 800-38A, F.5: CTR-AES128, -192 and -256, the first two blocks.

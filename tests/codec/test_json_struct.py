@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import Struct, field
 
-from bkctl.codec.json_struct import Count, Hex, convert, decode, encode
+from bkctl.codec.text.json_struct import Count, Hex, convert, decode, encode
 
 
 class Thing(Struct, frozen=True, omit_defaults=True):

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bkctl.codec.json_text import RawList, loads, read_members
 from bkctl.codec.stream import ByteStream
+from bkctl.codec.text.json_text import RawList, loads, read_members
 from tests.support.soak import rounds
 
 SCALARS = st.none() | st.booleans() | st.integers(0, 1 << 64) | st.text(max_size=20)
@@ -74,7 +74,7 @@ def test_bytes_are_accepted_or_refused_as_by_the_json_module(data: bytes) -> Non
 
 
 def test_long_lists_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bkctl.codec.json_text.MAX_ENTRIES", 100)
+    monkeypatch.setattr("bkctl.codec.text.json_text.MAX_ENTRIES", 100)
     data = b'{"long": [%s, 7], "short": [1, 2, 3], "n": 1}' % b", ".join([b"{}"] * 500)
     assert members(data, 100) == {"long": [], "short": [1, 2, 3], "n": 1}
     with pytest.raises(ValueError, match="more than 100 entries"):

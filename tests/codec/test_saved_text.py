@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text.saved_text import decode_text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

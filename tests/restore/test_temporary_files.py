@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from bkctl.codec.cipher import Cipher, random_cipher
+from bkctl.codec.encryption.cipher import Cipher, random_cipher
 from bkctl.errors import UsageError
 from bkctl.history.scratch import scratch_database
 from bkctl.pitr.log.backup import open_log

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import bkctl
-from bkctl.codec import toml_text
+from bkctl.codec.text import toml_text
 from tests.static.handlers import continuations
 
 PACKAGE = Path(bkctl.__path__[0])

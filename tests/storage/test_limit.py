@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from bkctl.codec.size import parse_size
+from bkctl.codec.text.size import parse_size
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.rate_limit import BURST_SECONDS
 from bkctl.storage.limit import (

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 from rocksdict import AccessType, IngestExternalFileOptions, Options, Rdict, SstFileWriter
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import decode_ts, versioned_key

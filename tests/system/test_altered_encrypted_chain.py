@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher as BlockCipher
 from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import decode
 from bkctl.mvcc.format.write import parse_write
 from bkctl.mvcc.scan import changed_files

@@ -9,7 +9,7 @@ import shutil
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.catalog import cache, summary
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.storage.local import LocalStorage

@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.catalog import cache
 from bkctl.storage.base import DeniedError
 from bkctl.storage.local import LocalStorage

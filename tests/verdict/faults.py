@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.backup_dir import report_file
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report_confirmation import Confirmation

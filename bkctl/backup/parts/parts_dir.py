@@ -26,7 +26,7 @@ from functools import cached_property
 from msgspec import Struct
 
 from bkctl.backup.parts.state import MAX_STATE_BYTES, PartState, read_digest, read_state
-from bkctl.codec.json_struct import Hex, decode, encode
+from bkctl.codec.text.json_struct import Hex, decode, encode
 from bkctl.errors import CorruptionError, RepositoryLockedError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.checkpoint import (

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct, field
 
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.state import settings_digest
-from bkctl.codec.json_struct import Count, Hex, convert
+from bkctl.codec.text.json_struct import Count, Hex, convert
 from bkctl.errors import CorruptionError, OutageError, ReadError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange

@@ -30,7 +30,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct, field, structs
 
-from bkctl.codec.json_struct import Count, FieldError, convert, read_struct
+from bkctl.codec.text.json_struct import Count, FieldError, convert, read_struct
 from bkctl.errors import CorruptionError
 from bkctl.raft.raft_apply.replica_status import ReplicaStatus
 from bkctl.raft.replica_choice import is_by_proof

@@ -42,7 +42,7 @@ from bkctl.user_data import private
 
 if TYPE_CHECKING:
     from bkctl.backup.state import BackupSetup
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.source.model.context import ReadPlan
 
 _MAX_LISTED = 5

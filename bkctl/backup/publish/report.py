@@ -12,7 +12,7 @@ from bkctl.backup.incremental.content_digests import since_base
 from bkctl.backup.incremental.lineage import capture_lineage
 from bkctl.backup.request import BackupRequest
 from bkctl.backup.state import BackupSetup
-from bkctl.codec.json_text import MAX_ENTRIES
+from bkctl.codec.text.json_text import MAX_ENTRIES
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.mvcc.format.lock_summary import summarize_locks
 from bkctl.regions.plan import to_raw_key

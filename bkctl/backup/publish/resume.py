@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from bkctl.backup.incremental.lineage import was_replaced_with_older_copy
 from bkctl.backup.request import BackupRequest
-from bkctl.codec.json_struct import decode
+from bkctl.codec.text.json_struct import decode
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
@@ -28,7 +28,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.user_data import private
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.raft.stores import Stores
 
 BY_TABLE = "by-table"

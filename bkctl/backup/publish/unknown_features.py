@@ -9,7 +9,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from bkctl.backup.request import BackupRequest
-from bkctl.codec.json_text import loads
+from bkctl.codec.text.json_text import loads
 from bkctl.errors import ClusterError, CorruptionError, StorageError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report

@@ -18,7 +18,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from bkctl.clients.pd_http.pd_server import PdRouteMissingError, ask_pd
-from bkctl.codec.json_struct import convert
+from bkctl.codec.text.json_struct import convert
 from bkctl.errors import UsageError
 from bkctl.regions.keyspace import DEFAULT_KEYSPACE, MAX_KEYSPACE_ID, Keyspace, merge_keyspaces
 from bkctl.security import Tls

@@ -25,7 +25,7 @@ import msgspec
 from msgspec import Struct
 
 from bkctl.clients.connections.routes import note_silent, route_to, silent_last, target_of
-from bkctl.codec.json_text import loads
+from bkctl.codec.text.json_text import loads
 from bkctl.errors import ClusterError, UsageError
 from bkctl.process.deadline import ELECTION_SECONDS, FIRST_CONTACT_SECONDS, Deadline, RetryCause
 from bkctl.security import Tls, tls_problem, try_tls, wrapped_errors

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.terminal import log
 

@@ -15,7 +15,7 @@ from bkctl.ui.terminal.human import format_count
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.backup_dir.report import RangeError, Report
     from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.storage.url import StorageSpec

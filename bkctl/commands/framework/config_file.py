@@ -24,8 +24,8 @@ from typing import Any
 
 import typer
 
-from bkctl.codec import toml_text
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text import toml_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.commands.parsing.paths import expand_path
 from bkctl.errors import UsageError
 from bkctl.process.files.ownership import UntrustedError, check_found, is_world_readable

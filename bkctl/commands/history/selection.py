@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import only_if_given, parse_end_ts, parse_start_ts
 from bkctl.commands.framework.option_groups import OptionGroup

@@ -13,7 +13,7 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class Encryption(OptionGroup, frozen=True):
@@ -69,7 +69,7 @@ class Encryption(OptionGroup, frozen=True):
         key_file = files[0] if files else None
         if method is None and key is None and key_file is None:
             return None
-        from bkctl.codec.cipher import make_cipher, with_other_keys
+        from bkctl.codec.encryption.cipher import make_cipher, with_other_keys
 
         warn = partial(log.warning, "key_file")
         cipher = make_cipher(method, key, key_file, warn)

@@ -108,7 +108,7 @@ class LogOptions(OptionGroup, frozen=True):
             yield opened
 
     def _data_key(self) -> bytes | None:
-        from bkctl.codec.cipher import METHODS, read_key
+        from bkctl.codec.encryption.cipher import METHODS, read_key
 
         method, key, file = self.log_crypter_method, self.log_crypter_key, self.log_crypter_key_file
         if method is not None and method not in METHODS:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from bkctl.codec.duration import parse_duration
+from bkctl.codec.text.duration import parse_duration
 from bkctl.commands.framework.command_line import Printed
 from bkctl.commands.framework.declare import option, required
 from bkctl.commands.framework.option_groups import OptionGroup
@@ -16,7 +16,7 @@ from bkctl.commands.parsing.storage_url import parse_storage_option, without_sec
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.storage.base import Storage
     from bkctl.storage.url import StorageSpec
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 from bkctl.clients.sql import SqlServer
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import UsageError

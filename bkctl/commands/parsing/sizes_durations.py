@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from bkctl.codec.duration import parse_duration
-from bkctl.codec.size import parse_size
+from bkctl.codec.text.duration import parse_duration
+from bkctl.codec.text.size import parse_size
 from bkctl.errors import UsageError
 
 # A lower rate is almost certainly a confusion with br's --ratelimit, which is in MiB.

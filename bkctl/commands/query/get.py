@@ -34,7 +34,7 @@ from bkctl.verdict.kinds import Flag
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.read.chain_reader import Answer, ChainReader
     from bkctl.repository.read.chain_salvage import ChainSalvage
     from bkctl.repository.read.row_decoder import RowReader

@@ -23,7 +23,7 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.catalog.health import ChainHealth, LogHealth
     from bkctl.storage.base import Storage
 

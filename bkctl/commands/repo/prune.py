@@ -6,7 +6,7 @@ import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated
 
-from bkctl.codec.duration import parse_retention
+from bkctl.codec.text.duration import parse_retention
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.options.encryption import Encryption

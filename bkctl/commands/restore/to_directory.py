@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec.structs import asdict
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, notify, option
 from bkctl.commands.framework.option_groups import OptionGroup

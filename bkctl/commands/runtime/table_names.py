@@ -9,7 +9,7 @@ from bkctl.errors import BkctlError
 from bkctl.ui.terminal import table_names as naming
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.read.lost_keys import TablesByKey
     from bkctl.storage.url import StorageSpec
 

@@ -34,7 +34,7 @@ from bkctl.verify.level import Level
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.process.events import Listener
     from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.repository.catalog.chain import Chains

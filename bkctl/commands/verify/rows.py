@@ -19,7 +19,7 @@ from bkctl.verify.level import Level
 from bkctl.verify.rows.backups import check_chain
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.process.events import Listener
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.jobs.dispatcher import VerifyWorkers

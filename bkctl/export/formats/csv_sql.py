@@ -18,8 +18,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from bkctl.codec.escaped import in_hex
 from bkctl.codec.strings import I64, Mask
+from bkctl.codec.text.escaped import in_hex
 from bkctl.errors import CorruptionError
 from bkctl.export.formats import value_sums
 from bkctl.export.formats.arrow import binary_array, is_bytes

@@ -10,8 +10,8 @@ from enum import StrEnum
 
 import numpy as np
 
-from bkctl.codec.escaped import escaped, in_hex
 from bkctl.codec.strings import I64, U64, ByteStrings
+from bkctl.codec.text.escaped import escaped, in_hex
 from bkctl.codec.tso import LOGICAL_BITS
 from bkctl.mvcc.format.raw_keys import decode_raw_keys
 from bkctl.mvcc.format.version_batch import decode_timestamps

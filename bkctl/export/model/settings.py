@@ -13,7 +13,7 @@ from bkctl.export.model.tables import ExportedTables
 from bkctl.source.consumer import Consumer
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 DEFAULT_FILE_SIZE = 256 << 20
 

@@ -36,7 +36,7 @@ from bkctl.tidb.values.table_decoder import data_columns
 from bkctl.user_data import private
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _NON_TABLE_KEYS = KeySet.of(
     [

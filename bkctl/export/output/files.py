@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import pyarrow.parquet as pq
     from cryptography.hazmat.primitives.ciphers import CipherContext
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 ENDINGS = {"none": "", "gzip": ".gz", "zstd": ".zst"}
 """The compression methods for text files, and their file name extensions."""

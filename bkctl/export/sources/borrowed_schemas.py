@@ -18,7 +18,7 @@ from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.tablecodec import POLICIES, SCHEMA_KEYS
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.read.gate import ReadGate
     from bkctl.source.model.request import SourceRequest
     from bkctl.source.workers import Executor

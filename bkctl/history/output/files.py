@@ -15,8 +15,8 @@ from typing import BinaryIO
 
 from msgspec.structs import asdict
 
-from bkctl.codec.cipher import Cipher
-from bkctl.codec.controls import escape_in_lines
+from bkctl.codec.encryption.cipher import Cipher
+from bkctl.codec.text.controls import escape_in_lines
 from bkctl.errors import UsageError
 from bkctl.export.formats.arrow import TooNarrowError
 from bkctl.export.formats.csv_sql import CsvRows

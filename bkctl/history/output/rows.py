@@ -17,8 +17,8 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.controls import escape_in_json
 from bkctl.codec.strings import ByteStrings
+from bkctl.codec.text.controls import escape_in_json
 from bkctl.history.changes import ChangeBatch, decoding
 from bkctl.history.schemas import Definition
 from bkctl.tidb.row.cells import SLACK

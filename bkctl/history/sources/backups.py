@@ -46,7 +46,7 @@ from bkctl.verdict.kinds import Flag, Kind
 from bkctl.verdict.notice import Message, Notice, routine
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 # br stores the values of a table's counters in these fields of its definition.

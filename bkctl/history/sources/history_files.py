@@ -35,7 +35,7 @@ from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.writer import FinishedSst, SstWriter
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.mvcc.scan.snapshot_scan import EntryScanner
     from bkctl.source.consumer import PendingFile, RangeScan
     from bkctl.storage.base import RandomReader

@@ -72,7 +72,7 @@ from bkctl.verdict.decision import Verdict
 from bkctl.verdict.notice import Message, Notice, routine
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.storage.url import StorageSpec
 
 _MARK_SUFFIX = encode(UNDO_MARK.encode())

@@ -51,7 +51,7 @@ from bkctl.storage.scratch import append_iv, open_scratch
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.read.repaired_chain import Replacement
 
 _CHUNK = 4 << 20

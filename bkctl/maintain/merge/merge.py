@@ -62,7 +62,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.remote.read_place import ReadPlace
     from bkctl.remote.topology.backup_hosts import BackupHosts
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from bkctl.codec.json_struct import Count, Hex
+from bkctl.codec.text.json_struct import Count, Hex
 from bkctl.codec.varint import decode_uvarint, decode_zigzag
 from bkctl.errors import CorruptionError, KeyIsLockedError
 from bkctl.mvcc.format.keys import MAX_TS

@@ -24,7 +24,7 @@ from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.repository.catalog.summary import BackupSummary
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from bkctl.codec.cipher import ALL_KEY_SIZES, IV_SIZE, Cipher
+from bkctl.codec.encryption.cipher import ALL_KEY_SIZES, IV_SIZE, Cipher
 from bkctl.codec.proto.log_backup_pb2 import FileEncryptionInfo, MasterKeyBased
 from bkctl.errors import CorruptionError, UsageError
 

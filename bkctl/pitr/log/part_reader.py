@@ -22,7 +22,7 @@ from typing import IO, cast
 
 import zstandard
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import CorruptionError, DamagedBackupError, UsageError
 from bkctl.pitr.log.keys import LogKeys
 from bkctl.pitr.log.metadata import LogPart

@@ -17,7 +17,7 @@ from typing import IO
 import zstandard
 from msgspec import msgpack
 
-from bkctl.codec.cipher import new_iv, random_cipher
+from bkctl.codec.encryption.cipher import new_iv, random_cipher
 from bkctl.process import heartbeat
 from bkctl.process.files.reads import retried_pread
 from bkctl.process.folders import temp_file_errors

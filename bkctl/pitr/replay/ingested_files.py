@@ -42,7 +42,7 @@ from bkctl.storage.scratch import read_scratch, scratch_cipher, write_scratch
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 CHANGES = "changes"
 """The folder beside the temporary backup that has the logged changes to the restored tables."""

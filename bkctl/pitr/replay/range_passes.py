@@ -42,7 +42,7 @@ from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.storage.url import StorageSpec
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 RANGE_BYTES = 24 << 20

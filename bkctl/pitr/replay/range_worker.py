@@ -38,7 +38,7 @@ from bkctl.storage.base import NotFoundError
 from bkctl.storage.url import StorageSpec, open_storage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 Spooled = tuple[str, int, bytes, int]
 """A part's path, file size and serialized `DataFileInfo`, and its place in the spool."""

@@ -9,8 +9,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import decode
 from bkctl.codec.proto import backup_pb2
+from bkctl.codec.text.json_struct import decode
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeySet
 from bkctl.pitr.log.schemas import base_records, overlaid

@@ -26,7 +26,7 @@ from bkctl.sst.write.writer import Compression, SstWriter
 from bkctl.storage.scratch import append_iv, open_scratch
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _FILE_BYTES = 64 << 20
 _BUFFERED_BYTES, _BUFFERED_RECORDS = 1 << 20, 4096

@@ -22,7 +22,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.scratch import write_scratch
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 def write_schemas(

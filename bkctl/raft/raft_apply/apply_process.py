@@ -199,7 +199,7 @@ class ApplyHandler:
                 self._lent = self._pin(request.pin, self._at_rest).salvage(request.keep_from).log
             yield from excerpts_of(self._lent, request.wanted, self._ends)
         else:
-            from bkctl.codec.cipher import random_cipher
+            from bkctl.codec.encryption.cipher import random_cipher
 
             with temp_file_errors(request.folder):
                 if request.lender not in self._borrowed:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.proto import metapb_pb2, raft_serverpb_pb2
+from bkctl.codec.text.json_struct import Count, Hex
 from bkctl.errors import CorruptionError
 from bkctl.raft.raft_apply.replica import MERGING, TOMBSTONE, Replica
 

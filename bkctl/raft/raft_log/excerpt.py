@@ -23,7 +23,7 @@ from bkctl.process.files.reads import retried_pread
 from bkctl.raft.raft_log.log import RaftLog, StoreKey, parse_entry, parse_state
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _INITIAL_INDEX = 5
 _CHUNK_BYTES = 1 << 20
@@ -151,7 +151,9 @@ class ExcerptLog(RaftLog):
 
     def __init__(self, path: Path, file: IO[bytes], cipher: Cipher | None) -> None:
         """Keep the entries in the empty `file`, encrypted with `cipher`; `path` is for messages."""
-        from bkctl.codec.cipher import new_iv  # It loads OpenSSL, which most runs do not need.
+        from bkctl.codec.encryption.cipher import (
+            new_iv,  # It loads OpenSSL, which most runs do not need.
+        )
 
         self.path, self._file, self._cipher, self._iv = path, file, cipher, new_iv()
         self._chunks: dict[int, list[_Chunk]] = {}

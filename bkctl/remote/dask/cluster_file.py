@@ -22,8 +22,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec import toml_text
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text import toml_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import asyncssh
 
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import read_small
 from bkctl.process.shortage import os_error_reason

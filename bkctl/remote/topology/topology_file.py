@@ -26,7 +26,7 @@ from typing import Any
 from msgspec import Struct
 
 from bkctl.clients.connections.routes import Alternatives, target_of
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.errors import UsageError, missing_library
 from bkctl.process.files.ownership import check_found
 from bkctl.process.files.small import read_small

@@ -30,7 +30,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import Count, Hex, decode, encode
+from bkctl.codec.text.json_struct import Count, Hex, decode, encode
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.sealed_claim import RunSeal

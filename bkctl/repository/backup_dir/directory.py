@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.iv import IV_SIZE, META_MARK
-from bkctl.codec.json_struct import decode, read_struct
+from bkctl.codec.encryption.iv import IV_SIZE, META_MARK
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import ByteStream
+from bkctl.codec.text.json_struct import decode, read_struct
 from bkctl.errors import CorruptionError, StorageError, UnknownFormatError, UsageError
 from bkctl.keys import ALL_KEYS
 from bkctl.process import interrupts
@@ -98,7 +98,7 @@ from bkctl.verdict.decision import way_out
 from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _MAX_LOCK_BYTES = 1 << 20
 _MAX_REPORT_BYTES = 1 << 30

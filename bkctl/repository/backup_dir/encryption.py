@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.codec.chunk_tags import CHUNK, TagCheck
+from bkctl.codec.encryption.chunk_tags import CHUNK, TagCheck
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.br_compat import is_own
@@ -26,7 +26,7 @@ from bkctl.sst.format.footer import is_magic
 from bkctl.storage.base import NotFoundError, RandomReader, UnreadableFileError, end_to_fetch
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 OpenFile = Callable[[str], RandomReader]
 """Opens a backup's file by its name."""

@@ -16,7 +16,7 @@ from contextlib import suppress
 
 from msgspec import Struct, field
 
-from bkctl.codec.json_struct import decode
+from bkctl.codec.text.json_struct import decode
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import TAGS_NAME

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.iv import IV_SIZE, META_MARK
+from bkctl.codec.encryption.iv import IV_SIZE, META_MARK
 from bkctl.codec.proto import backup_pb2
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backup_dir.report import RangeError, Report
@@ -37,7 +37,7 @@ from bkctl.storage.stored import StoredObject
 from bkctl.user_data import unmarked_json
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _HIDDEN = "specify the backup's key for the details"
 # It says that a file is encrypted, and decrypts nothing.

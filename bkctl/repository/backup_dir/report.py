@@ -79,8 +79,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct, structs
 
-from bkctl.codec.json_struct import Count, Hex, Sentence, read_struct
 from bkctl.codec.stream import ByteStream
+from bkctl.codec.text.json_struct import Count, Hex, Sentence, read_struct
 from bkctl.keys import KeyRange as KeyRange
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.lock import DecidedLock

@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from bkctl.codec.json_struct import Count, Sentence
+from bkctl.codec.text.json_struct import Count, Sentence
 from bkctl.keys import KeyRange
 from bkctl.repository.backup_dir.report_fields import Number
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, to_builtins
 
-from bkctl.codec.json_struct import Written
+from bkctl.codec.text.json_struct import Written
 
 _MAX_FLOAT = 1.7976931348623157e308
 # An integer stays one, so that a report can be laid out again with the same hash.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from bkctl.codec.json_struct import Count
+from bkctl.codec.text.json_struct import Count
 
 
 class ReplicaNote(Struct, frozen=True, gc=False):

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from bkctl.codec.json_struct import Count, Hex
+from bkctl.codec.text.json_struct import Count, Hex
 from bkctl.repository.backup_dir.report_fields import Duration, written
 
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from bkctl.codec.json_struct import Count
+from bkctl.codec.text.json_struct import Count
 
 
 class Unknown(Struct, frozen=True):

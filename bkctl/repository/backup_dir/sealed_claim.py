@@ -13,11 +13,11 @@ import json
 import os
 from typing import TYPE_CHECKING, Any
 
-from bkctl.codec.json_struct import decode
+from bkctl.codec.text.json_struct import decode
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME, PART_SETTING
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 # Set in backup.lock before deletion starts, so that the remains are not mistaken for a resumable
 # run. A deletion needs no key.

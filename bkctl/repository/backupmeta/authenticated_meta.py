@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.iv import IV_SIZE, META_MARK
+from bkctl.codec.encryption.iv import IV_SIZE, META_MARK
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError
 from bkctl.repository.backupmeta.encrypted_meta import unchanging
@@ -28,7 +28,7 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.storage.stored import StoredObject
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _LABEL = b"bkctl format 11"
 _HASH_SIZE = 32

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import Count, Hex, Sentence
+from bkctl.codec.text.json_struct import Count, Hex, Sentence
 from bkctl.keys import KeyRange, KeySet, assign_keys_to_ranges, overlapping
 
 

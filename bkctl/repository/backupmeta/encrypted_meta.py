@@ -15,13 +15,13 @@ import re
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from bkctl.codec.iv import IV_SIZE
+from bkctl.codec.encryption.iv import IV_SIZE
 from bkctl.codec.stream import CHUNK, ReadAt
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.storage.stored import StoredObject
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _HEAD_SIZE = 32
 # Field 1 with a varint, then field 2 with the start of a short text.

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from bkctl.codec.json_struct import Count, Hex
 from bkctl.codec.proto import backup_pb2
+from bkctl.codec.text.json_struct import Count, Hex
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.br_compat import backup_start_ts
@@ -69,7 +69,8 @@ class BackupFile(Struct, frozen=True):
     - `cipher_iv`: the IV of an encrypted file. TiKV also records unused IVs, which
       `bkctl.repository.backup_dir.encryption` clears.
     - `content`: an optional digest of the file's RawKV data, excluding timestamps.
-    - `chunk_tags`: what authenticates each part of an encrypted file (`bkctl.codec.chunk_tags`).
+    - `chunk_tags`: what authenticates each part of an encrypted file
+      (`bkctl.codec.encryption.chunk_tags`).
       It is empty in the backups of br and of earlier releases.
     - `key_check`: the fingerprint of the file's key, if that is not the first of the user's keys.
       It is not stored in backupmeta.

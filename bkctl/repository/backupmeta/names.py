@@ -11,7 +11,7 @@ from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 META_NAME = "backupmeta"
 LOCK_NAME = "backup.lock"

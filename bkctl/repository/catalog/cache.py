@@ -35,7 +35,7 @@ from bkctl.repository.backupmeta.names import CACHE_FOLDER, REPORT_NAME
 from bkctl.storage.base import NotFoundError, ObjectInfo, Storage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 _BACKUPS, _LISTS = f"{CACHE_FOLDER}/backups", f"{CACHE_FOLDER}/lists"

@@ -29,7 +29,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import Sentence, decode, encode
+from bkctl.codec.text.json_struct import Sentence, decode, encode
 from bkctl.errors import CorruptionError, ReadError
 from bkctl.keys import KeyRange
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER, META_NAME

@@ -37,7 +37,7 @@ from bkctl.repository.locking.owner import format_time
 from bkctl.storage.base import DeniedError, Storage, read_many
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _OPENING_SECONDS = 3600
 _LEVELS = ("size", "sha256", "deep", "rows")

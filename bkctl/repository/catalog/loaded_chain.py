@@ -31,7 +31,7 @@ from bkctl.repository.catalog.summary import BackupSummary, summarize
 from bkctl.storage.base import Storage, read_many
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 _MANY_FILES = 20_000

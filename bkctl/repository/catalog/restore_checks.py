@@ -32,7 +32,7 @@ from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 def partial_refusal(chain: Sequence[BackupSummary]) -> str:

@@ -12,7 +12,7 @@ from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.user_data import private
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 HIDDEN = "series "
 """Precedes a `series_id` that stands for an unknown scope. A filter's text starts otherwise."""

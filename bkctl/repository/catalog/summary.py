@@ -28,8 +28,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import decode
-from bkctl.codec.json_text import loads
+from bkctl.codec.text.json_struct import decode
+from bkctl.codec.text.json_text import loads
 from bkctl.codec.tso import compose, physical_ms
 from bkctl.errors import (
     CorruptionError,

@@ -37,7 +37,7 @@ from bkctl.store.datadir.store_ident import expired_by, has_plain_keys
 from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 # The uncompressed size of one backup's batch, and of the batches of all backups of a chain.
 _BATCH_BYTES, _CHAIN_BYTES = 1 << 20, 8 << 20

@@ -29,7 +29,7 @@ from bkctl.repository.read.repaired_chain import RepairedDir, Replacement
 from bkctl.storage.base import NotFoundError, Storage
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class ExcerptLayer(Struct, frozen=True):

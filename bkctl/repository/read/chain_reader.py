@@ -76,7 +76,7 @@ from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.storage.url import StorageSpec
     from bkctl.tidb.schema.meta_reader import TableInfo
     from bkctl.tidb.schema.named_keys import NamedKeys

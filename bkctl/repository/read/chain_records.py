@@ -42,7 +42,7 @@ from bkctl.store.scan.merging_scan import SCAN_CHUNK, MergedScan
 from bkctl.store.scan.table_cache import SortedRun, SstTable, Tables
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.storage.base import RandomReader, Storage
 
 _FIRST_KEY = attrgetter("smallest_key")

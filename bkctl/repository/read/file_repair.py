@@ -34,7 +34,7 @@ from bkctl.storage.scratch import creating_scratch, open_scratch, scratch_cipher
 from bkctl.store.datadir.store_ident import has_plain_keys
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _BATCH_BYTES = 1 << 20
 _KEY_HEAD = struct.Struct("<I?")

@@ -20,7 +20,7 @@ from bkctl.storage.local import LocalStorage
 from bkctl.storage.scratch import ScratchReader
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class Replacement(Struct, frozen=True):

@@ -29,7 +29,7 @@ from bkctl.sst.read.reader import SstReader
 from bkctl.storage.base import NotFoundError, RandomReader, UnavailableError, UnreadableFileError
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _CHUNK = 1 << 20
 Record = tuple[bytes, bytes]

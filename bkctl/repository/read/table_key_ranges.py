@@ -29,7 +29,7 @@ from bkctl.tidb.tablecodec import META_KEYS, table_prefix
 from bkctl.tidb.values.import_jobs import JOB_TABLE
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 def tables_named_in(backup_dir: BackupDir, needed: Needed = ALL_TABLES) -> Iterator[TableInfo]:

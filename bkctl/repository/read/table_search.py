@@ -17,7 +17,7 @@ from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import TablePart
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 HISTORY_TABLE = "mysql.tidb_ddl_history"
 

@@ -38,7 +38,7 @@ from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.verdict.notice import Notify
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _PREFIX = "restore-"
 _NAME = re.compile(rf"{_PREFIX}[0-9a-f]{{16}}")

@@ -28,7 +28,7 @@ from bkctl.storage.spec import StorageSpec
 from bkctl.verify.files.file import WRITE
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class _Source:

@@ -30,7 +30,7 @@ from bkctl.restore.sst_check_and_build import OnRecords, validated
 from bkctl.verify.files.file import DEFAULT, Finding
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 Group = tuple[PlannedFile, ...]
 

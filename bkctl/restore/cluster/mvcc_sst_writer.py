@@ -33,7 +33,7 @@ from bkctl.storage.scratch import ScratchReader, append_iv, open_scratch
 from bkctl.verify.files.file import DEFAULT, WRITE
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 PIECE_BYTES = 64 << 20
 """The size of keys and values at which a batch of SST files is finished and a new one starts."""

@@ -23,7 +23,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from bkctl.codec.json_struct import Count, Hex, decode, encode
+from bkctl.codec.text.json_struct import Count, Hex, decode, encode
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.files.closing import close_descriptor

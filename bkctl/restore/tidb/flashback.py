@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient
-from bkctl.codec.duration import parse_duration_ms
+from bkctl.codec.text.duration import parse_duration_ms
 from bkctl.codec.tso import parse_timestamp, physical_ms
 from bkctl.errors import BkctlError, CancelledError
 from bkctl.restore.cluster.checks.preflight import Reader

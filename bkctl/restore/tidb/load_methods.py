@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec import Struct
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.keys import KeyRange, KeySet
 from bkctl.restore.cluster.checks.ingest_hazards import Hazard, refuse_ingestion
 from bkctl.restore.cluster.checks.subscribers import (

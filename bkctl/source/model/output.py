@@ -19,7 +19,7 @@ from bkctl.storage.limit import RateLimit
 from bkctl.storage.scratch import scratch_cipher
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.source.consumer import Consumer
     from bkctl.source.model.scope import Scope
     from bkctl.storage.base import Storage

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.json_struct import decode
 from bkctl.codec.memcomparable import encode
+from bkctl.codec.text.json_struct import decode
 from bkctl.codec.tso import format_ts
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange

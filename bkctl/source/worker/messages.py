@@ -17,7 +17,7 @@ from bkctl.store.db.open_database import open_database
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.confirm.reads import KnownSums
     from bkctl.mvcc.entries.entry_batch import EntryBatch
     from bkctl.mvcc.format.lock import BlockingLock, DecidedLock, UnreadableStatus

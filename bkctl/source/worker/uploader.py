@@ -32,7 +32,7 @@ from bkctl.storage.base import Storage, UnavailableError
 from bkctl.storage.limit import TokenBucket
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 THREADS = 2
 MAX_IN_FLIGHT = 4

@@ -17,7 +17,7 @@ from bkctl.sst.read.record_batches import record_columns
 from bkctl.sst.write.writer import Compression, FinishedSst, SstWriter
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _CODECS = {
     "ZSTD": "zstd",

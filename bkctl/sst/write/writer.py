@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from bkctl.codec.chunk_tags import TagWriter
+from bkctl.codec.encryption.chunk_tags import TagWriter
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import BkctlError, CorruptionError, StorageError, UsageError
 from bkctl.process import heartbeat
@@ -27,7 +27,7 @@ from bkctl.process.threads import Threads
 from bkctl.sst.write.table_builder import Piece, TableBuilder
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _ROCKSDB_NAMES = {"zstd": "ZSTD", "lz4": "LZ4", "snappy": "Snappy", "none": "NoCompression"}
 CODECS = tuple(_ROCKSDB_NAMES)
@@ -102,7 +102,8 @@ class FinishedSst(Struct, frozen=True):
     - `path`, `size`: the file and its size in bytes.
     - `sha256`: the hash of the bytes as stored, after any encryption.
     - `cipher_iv`: the initialization vector (IV) if the file is encrypted, otherwise empty.
-    - `chunk_tags`: what authenticates its parts (`bkctl.codec.chunk_tags`), if that was asked for.
+    - `chunk_tags`: what authenticates its parts (`bkctl.codec.encryption.chunk_tags`), if that
+      was asked for.
     """
 
     path: Path

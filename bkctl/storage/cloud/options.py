@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from urllib.parse import urlsplit
 
-from bkctl.codec.size import parse_size
+from bkctl.codec.text.size import parse_size
 from bkctl.errors import UsageError
 from bkctl.security import system_ca_file
 from bkctl.storage.cloud.retention import retention_option

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec import Struct
 
-from bkctl.codec.duration import parse_duration
+from bkctl.codec.text.duration import parse_duration
 from bkctl.errors import UsageError
 from bkctl.storage.spec import StorageSpec
 

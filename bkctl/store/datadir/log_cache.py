@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Raw, Struct, msgpack
 
-from bkctl.codec.iv import IV_SIZE
+from bkctl.codec.encryption.iv import IV_SIZE
 from bkctl.process.folders import remove_temporary, temp_file_errors
 from bkctl.store.datadir.open_and_link import reading
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 CACHE_PREFIX = "bkctl-logs-"
 CACHE_VARIABLE = "_BKCTL_LOG_CACHE"

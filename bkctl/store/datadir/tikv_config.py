@@ -16,7 +16,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from bkctl.codec import toml_text
+from bkctl.codec.text import toml_text
 from bkctl.errors import DamagedStoreError, SourceError, StoreReadError
 from bkctl.process.files.reads import exists
 from bkctl.process.files.small import read_small

@@ -1,7 +1,7 @@
 """Read a file that is encrypted at rest, decrypting it transparently.
 
 The file is XORed with a counter-mode key stream that starts at the file's IV
-(`bkctl.codec.cipher`), so it keeps its length and can be read at any offset.
+(`bkctl.codec.encryption.cipher`), so it keeps its length and can be read at any offset.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from bkctl.codec.cipher import IV_SIZE, Cipher
+from bkctl.codec.encryption.cipher import IV_SIZE, Cipher
 from bkctl.errors import CorruptionError
 from bkctl.process.files.reads import retried_pread
 from bkctl.sst.format.file_reader import FileReader, Pread

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bkctl.codec.cipher import ALL_KEY_SIZES, Cipher
+from bkctl.codec.encryption.cipher import ALL_KEY_SIZES, Cipher
 from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError, SourceError

@@ -13,7 +13,7 @@ import base64
 import shlex
 from pathlib import Path
 
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.store.datadir.tikv_config import TikvConfig
 
 KEY_SIZE = 32

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto import encryptionpb_pb2
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import CorruptionError

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field, structs
 
-from bkctl.codec.json_struct import Count, Written, convert
+from bkctl.codec.text.json_struct import Count, Written, convert
 
 FAMILY = "write"
 VALUE_FAMILY = "default"

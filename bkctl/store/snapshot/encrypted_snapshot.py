@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bkctl.codec.cipher import IV_SIZE, new_iv, random_cipher
+from bkctl.codec.encryption.cipher import IV_SIZE, new_iv, random_cipher
 from bkctl.codec.log import BLOCK_SIZE, Beginning, beginning
 from bkctl.errors import CorruptionError, SourceError
 from bkctl.process.files.reads import exists

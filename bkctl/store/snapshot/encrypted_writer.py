@@ -19,7 +19,7 @@ from pathlib import Path
 
 from msgspec import Struct, structs
 
-from bkctl.codec.cipher import Cipher, new_iv
+from bkctl.codec.encryption.cipher import Cipher, new_iv
 from bkctl.codec.log import read_blocks, write_records
 from bkctl.process.folders import temp_file_errors
 from bkctl.sst.format.file_reader import FileReader

@@ -14,7 +14,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.codec.log import read_records, split_into_blocks, write_records
 from bkctl.errors import CorruptionError
 from bkctl.process.files.reads import exists

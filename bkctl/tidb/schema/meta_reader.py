@@ -24,7 +24,7 @@ from functools import cached_property
 import lz4.block
 from msgspec import Struct, structs
 
-from bkctl.codec.json_text import loads
+from bkctl.codec.text.json_text import loads
 from bkctl.errors import CorruptionError, NoSuchTableError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.schema.counters import KINDS, with_counters

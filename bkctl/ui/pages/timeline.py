@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import compose, physical_ms, to_datetime
 from bkctl.repository.catalog.summary import BackupState
 from bkctl.ui.pages.html import Bar, BarSpan, to_minute

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.process.events import DoneRange, JobRange
 from bkctl.ui.terminal.human import format_count, format_duration
 

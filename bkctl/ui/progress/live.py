@@ -11,7 +11,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.process.events import JobRange
 from bkctl.ui.progress.counters import ActiveRange
 from bkctl.ui.progress.lines import QuietStream, failure_line

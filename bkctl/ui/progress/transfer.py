@@ -10,7 +10,7 @@ from typing import TextIO
 
 from msgspec.structs import asdict
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.errors import UsageError
 from bkctl.maintain.fetch.progress import FetchProgress
 from bkctl.ui.progress.lines import QuietStream

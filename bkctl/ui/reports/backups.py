@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import compose, format_ts, physical_ms
 from bkctl.repository.backup_dir.report import KeyRange, Report
 from bkctl.repository.backupmeta.authenticated_meta import Trust

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.ui.reports.backups import describe_window, summary_document

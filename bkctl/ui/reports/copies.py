@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.maintain.copy.copy import Copied, CopyResult, CopyState
 from bkctl.ui.terminal.human import format_count, format_duration
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import compose, format_ts
 from bkctl.doctor.affected_tables import find_affected
 from bkctl.doctor.stopping import Stopping

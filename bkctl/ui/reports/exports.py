@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.ui.reports.lost_rows import damage_lines, range_documents
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from bkctl.codec.escaped import escaped, in_hex
 from bkctl.codec.strings import U8, ByteStrings, Mask
+from bkctl.codec.text.escaped import escaped, in_hex
 from bkctl.tidb.tablecodec import INDEX_SIZE, MAX_TABLE_ID, RECORD_SIZE, part_of, table_of
 from bkctl.tidb.values.int_text import number_texts
 from bkctl.tidb.values.json_values import as_json

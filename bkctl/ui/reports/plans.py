@@ -13,7 +13,7 @@ from itertools import zip_longest
 
 from msgspec import Struct
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange
 from bkctl.raft.raft_apply.replica_status import Completeness, ReplicaStatus

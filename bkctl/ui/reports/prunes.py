@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 from msgspec.structs import asdict
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, time_of
 from bkctl.repository.retention.prune import DirectoryKind, PruneDecision, PrunePlan

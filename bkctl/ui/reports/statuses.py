@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import describe_ts
 from bkctl.repository.backup_dir.report import Report
 from bkctl.ui.terminal.human import format_count, format_duration, format_share

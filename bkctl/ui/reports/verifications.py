@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import asdict
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.log_comparisons import (
     comparison_document,

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import re
 
-from bkctl.codec.escaped import escaped
+from bkctl.codec.text.escaped import escaped
 from bkctl.tidb.tablecodec import table_of
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.printable import printable

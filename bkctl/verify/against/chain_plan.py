@@ -15,7 +15,7 @@ from itertools import pairwise
 from msgspec import Struct
 from msgspec.structs import replace
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.tso import physical_ms
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet

@@ -34,7 +34,7 @@ from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
 from bkctl.verify.files.file import DEFAULT, WRITE, Advance, Finding
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class Comparison(Struct, frozen=True):

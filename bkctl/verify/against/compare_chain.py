@@ -41,7 +41,7 @@ from bkctl.verify.against.segments import ChainPart, ComparedRange, Layer, Snaps
 from bkctl.verify.files.file import DEFAULT, WRITE, Advance, Finding
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 # The incremental backups of a chain share this budget for their batches in a column family.
 _INCREMENTAL_BYTES = 16 << 20

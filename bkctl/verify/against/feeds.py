@@ -28,7 +28,7 @@ from bkctl.verify.against.segments import SnapshotSpec
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class BackupDamagedError(Exception):

@@ -29,7 +29,7 @@ from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verify.against.segments import ComparedRange
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 def later_backups(catalog: Catalog, log: LogBackup) -> list[BackupSummary]:

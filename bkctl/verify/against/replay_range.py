@@ -34,7 +34,7 @@ from bkctl.store.db.database import Database
 from bkctl.verify.files.file import Advance
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class ReplaySpec(Struct, frozen=True):

@@ -38,7 +38,7 @@ from bkctl.user_data import private
 
 if TYPE_CHECKING:
     # Imported only for the deep level, because they load NumPy, which hashing does not need.
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.mvcc.check.backup_entries import EntryChecker, References
     from bkctl.mvcc.entries.accounting import Accounting
 

@@ -25,7 +25,7 @@ from bkctl.storage.base import open_whole
 from bkctl.user_data import private_key
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 MAX_REPORTED = 1000
 

@@ -18,7 +18,7 @@ from bkctl.verify.against.segments import ComparedRange, SnapshotSpec
 from bkctl.verify.files.file import Finding
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 
 class CheckJob(Struct, frozen=True):

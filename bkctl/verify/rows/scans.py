@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.errors import CancelledError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder, temp_file_errors

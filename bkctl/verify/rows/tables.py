@@ -32,7 +32,7 @@ from bkctl.verify.rows.report import Skip, SkippedCheck, TablePlace
 from bkctl.verify.rows.value_hashes import has_sort_key
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _NO_COUNTERS = dict.fromkeys(("auto_inc_id", "auto_inc_id_extra", "auto_rand_id"), 0)
 

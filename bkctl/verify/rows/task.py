@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from bkctl.source.consumer import Consumer
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.source.consumer import RangeOutput, RangeScan
     from bkctl.verify.rows.messages import PartId
 

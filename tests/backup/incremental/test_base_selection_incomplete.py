@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from examples.tikv_store import TikvStore
 from tests.support.backup_schedule import at, by_timestamps, chain_shows, store_shows
 from tests.support.console import Outcome, bkctl

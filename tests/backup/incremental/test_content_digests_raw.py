@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange
 from bkctl.repository.read.chain_reader import KeyState, open_chain

@@ -11,7 +11,7 @@ from itertools import pairwise
 import pytest
 
 from bkctl.backup.publish import cost as causes
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.commands.backup import cost
 from bkctl.mvcc.scan import changed_files
 from bkctl.mvcc.scan.changed_scan import ChainRead

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.mvcc.format.keys import encode_ts
 from bkctl.store.datadir.store_ident import API_V2

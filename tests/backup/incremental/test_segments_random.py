@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.mvcc.entries import key_digest
 from bkctl.mvcc.entries.key_digest import SegmentSums
 from bkctl.mvcc.scan import changed_scan

@@ -9,8 +9,8 @@ from msgspec.structs import asdict, replace
 
 from bkctl.bench.results import BKCTL, Series, series_json
 from bkctl.bench.table import MIB, Row, circumstances, method
-from bkctl.codec.json_struct import convert
-from bkctl.codec.size import format_size
+from bkctl.codec.text.json_struct import convert
+from bkctl.codec.text.size import format_size
 from bkctl.ui.terminal.human import format_count
 from tests.bench.markdown import markdown_table
 from tests.bench.production.shape import StoreShape

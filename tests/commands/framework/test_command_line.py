@@ -16,7 +16,7 @@ from typer.models import OptionInfo
 from bkctl.backup.parts.seal import NeededRun
 from bkctl.backup.parts.settings import PartSettings
 from bkctl.cli import app
-from bkctl.codec.json_struct import convert
+from bkctl.codec.text.json_struct import convert
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.backup.part_advice import describe_run, recorded_arguments
 from bkctl.commands.export.options import ExportOptions

@@ -8,7 +8,7 @@ from threading import Thread
 
 import pytest
 
-from bkctl.codec.cipher import read_key
+from bkctl.codec.encryption.cipher import read_key
 from bkctl.errors import UsageError
 from bkctl.storage.local import LocalStorage
 from tests.repository.repositories import publish

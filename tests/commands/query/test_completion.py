@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import METHODS
+from bkctl.codec.encryption.cipher import METHODS
 from bkctl.commands.options.output_files import SstFiles
 from tests.support.console import bkctl
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.backupmeta.names import REPOSITORY_LOCK_NAME
 from bkctl.storage.local import LocalStorage
 from tests.conftest import SampleStore

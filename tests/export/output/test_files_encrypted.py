@@ -8,7 +8,7 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.codec.strings import ByteStrings
 from bkctl.export.formats.csv_sql import CsvRows
 from bkctl.export.model.raw_kv import ExportKeyFormat, pairs_table, raw_pairs

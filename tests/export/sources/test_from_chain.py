@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from examples.tikv_store import TikvStore
 from tests.export.exported import export, tables_in
 from tests.export.shop import Shop

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from bkctl.backup.publish import br_schemas
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.stream import CHUNK
 from bkctl.errors import CorruptionError

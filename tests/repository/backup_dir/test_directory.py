@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.repository.backup_dir import directory

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.store.datadir.store_ident import API_V2

@@ -5,8 +5,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from bkctl.codec.chunk_tags import CHUNK, TagCheck, TagWriter
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.chunk_tags import CHUNK, TagCheck, TagWriter
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.encryption import plain_reader, stored_end
 from bkctl.repository.backupmeta.meta import BackupFile

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import decode, encode
 from bkctl.keys import KeyRange
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts

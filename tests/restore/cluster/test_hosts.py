@@ -13,7 +13,7 @@ import yaml
 from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
-from bkctl.codec.cipher import make_cipher
+from bkctl.codec.encryption.cipher import make_cipher
 from bkctl.commands.restore import command
 from bkctl.errors import ClusterError, WorkerDiedError
 from bkctl.remote.dask import host_pool

@@ -133,7 +133,7 @@ def test_a_tiflash_gets_its_replicas(archive: Archive, tmp_path: Path) -> None:
 
 
 def test_an_encrypted_backup_is_restored_as_plaintext(archive: Archive, tmp_path: Path) -> None:
-    from bkctl.codec.cipher import make_cipher
+    from bkctl.codec.encryption.cipher import make_cipher
 
     backup(
         archive.repository.parent / "store",

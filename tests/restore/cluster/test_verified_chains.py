@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from bkctl.codec.cipher import make_cipher
+from bkctl.codec.encryption.cipher import make_cipher
 from bkctl.errors import ClusterError
 from bkctl.restore.cluster.checks.table_id_guard import TableIds
 from bkctl.restore.cluster.ingest import Loader

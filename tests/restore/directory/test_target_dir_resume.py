@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.errors import StorageError
 from bkctl.maintain.fetch.download import FetchMethod, FetchSettings
 from bkctl.maintain.fetch.progress import FetchProgress

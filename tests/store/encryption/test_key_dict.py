@@ -172,7 +172,7 @@ def test_a_cipher_unavailable_on_this_machine_is_named_in_the_error(
 ) -> None:
     from cryptography.exceptions import UnsupportedAlgorithm
 
-    from bkctl.codec import cipher as module
+    from bkctl.codec.encryption import cipher as module
 
     def unable(*args: object) -> None:
         raise UnsupportedAlgorithm("no")

@@ -14,7 +14,7 @@ import pytest
 from rocksdict import Options, Rdict, SstFileWriter, WriteBatch
 
 from bkctl.codec import strings
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.codec.log import BLOCK_SIZE, write_records
 from bkctl.errors import CorruptionError, TempSpaceError
 from bkctl.process.folders import PrivateFolder

@@ -10,7 +10,7 @@ import json
 import os
 from pathlib import Path
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries.accounting import Accounting

@@ -17,7 +17,7 @@ from pathlib import Path
 import zstandard
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto import backup_pb2
 from bkctl.codec.proto.log_backup_pb2 import DataFileInfo, Metadata

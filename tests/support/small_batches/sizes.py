@@ -20,8 +20,8 @@ backup.incremental.lineage _READ_CHUNK_BYTES:64
 backup.read_workers _JOB_BYTES
 codec.batch_join _PADDED_BYTES:256
 codec.crc64 _LONG:16 _CACHED:4096
-codec.json_struct _SHORT_BYTES
-codec.json_text _RUN_BYTES:64
+codec.text.json_struct _SHORT_BYTES
+codec.text.json_text _RUN_BYTES:64
 codec.proto.strict _SMALL
 codec.stream CHUNK:16
 codec.strings _FEW _FEW_ROWS _NARROW _GAP _FAR _CACHED:2048 _HANDFUL
@@ -158,7 +158,7 @@ verify.rows.passes _BATCH_BYTES:4096
 # Constants that are named like a batch size, but are part of a format or a multiple of its blocks,
 # limit an input, or are estimates or ratios.
 _KEPT = """
-codec.chunk_tags CHUNK
+codec.encryption.chunk_tags CHUNK
 codec.crc64 _LONGEST_WINDOW
 codec.log _CHUNK
 export.formats.transaction_size TRANSACTION_BYTES

@@ -6,7 +6,7 @@ import copy
 import json
 import shutil
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.backup_dir.sealed_claim import open_claim
 from tests.support.earlier_format import without_hmac
 from tests.support.system.repositories import Site

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import structs
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto import encryptionpb_pb2 as pb
 from bkctl.commands.options.region_map import load_region_map
 from bkctl.errors import BkctlError

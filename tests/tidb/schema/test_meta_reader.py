@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.publish import br_schemas as schemas
-from bkctl.codec.cipher import random_cipher
+from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.storage.url import open_storage, parse_storage

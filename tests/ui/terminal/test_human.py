@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.ui.terminal.human import format_count, format_duration
 
 

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bkctl.codec.escaped import escaped
+from bkctl.codec.text.escaped import escaped
 from bkctl.commands.parsing.keys import KeyFormat, parse_key
 from bkctl.ui.terminal.keys import describe_key, key_text, shorten_middle
 

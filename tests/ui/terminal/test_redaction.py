@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl import user_data
-from bkctl.codec.json_struct import Sentence, decode, encode
+from bkctl.codec.text.json_struct import Sentence, decode, encode
 from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.schema.table_names import TableNames

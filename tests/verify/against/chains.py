@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.backup_dir.report import Report
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import compose
 from bkctl.mvcc.format.keys import encode_ts

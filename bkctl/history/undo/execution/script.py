@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, groupby
 from operator import attrgetter, itemgetter
 
-from bkctl.codec.controls import CONTROL, escape_controls
+from bkctl.codec.text.controls import CONTROL, escape_controls
 from bkctl.export.formats.value_literals import bytes_literal
 from bkctl.history.undo.execution.marks import MARK
 from bkctl.history.undo.execution.reloads import is_per_server

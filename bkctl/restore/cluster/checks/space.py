@@ -18,7 +18,7 @@ from msgspec import Struct
 from bkctl.clients.pd_http.pd_config import PdConfig
 from bkctl.clients.pd_http.store_states import StoreSpace, fetch_reserve_space, fetch_store_space
 from bkctl.clients.tikv import StoreClient
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.process.deadline import RetryCause

@@ -31,7 +31,7 @@ from bkctl.tidb.tablecodec import META, META_END, SCHEMAS, SCHEMAS_END, string_k
 from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 _COUNTER = string_key(b"NextGlobalID")
 _COUNTER_ALONE = KeyRange(_COUNTER, _COUNTER + b"\0")

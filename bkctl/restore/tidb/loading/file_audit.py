@@ -20,7 +20,7 @@ from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
 from bkctl.clients.checksum import Sums
-from bkctl.codec.cipher import Cipher
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.sorted_strings import search, unequal
 from bkctl.codec.strings import ByteStrings, Mask
 from bkctl.errors import CorruptionError

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.clients.sql import StatementRejectedError
-from bkctl.codec.size import format_size
+from bkctl.codec.text.size import format_size
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.complete_tables import analyze, count_partitions
 from bkctl.restore.tidb.objects.backed_up_tables import BackedUpTables

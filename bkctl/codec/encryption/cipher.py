@@ -28,9 +28,9 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.ciphers.algorithms import AES, SM4
 from cryptography.hazmat.primitives.ciphers.modes import CTR
 
-from bkctl.codec.iv import IV_SIZE as IV_SIZE
-from bkctl.codec.iv import META_MARK
-from bkctl.codec.saved_text import decode_text
+from bkctl.codec.encryption.iv import IV_SIZE as IV_SIZE
+from bkctl.codec.encryption.iv import META_MARK
+from bkctl.codec.text.saved_text import decode_text
 from bkctl.errors import UsageError
 from bkctl.process.files.small import UnfitFileError, read_secret
 

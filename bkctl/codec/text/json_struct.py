@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta, structs
 
-from bkctl.codec.json_text import MAX_VALUES, JsonLimitError, RawList, loads, read_members
 from bkctl.codec.stream import ByteStream, read_bytes
+from bkctl.codec.text.json_text import MAX_VALUES, JsonLimitError, RawList, loads, read_members
 from bkctl.errors import CorruptionError
 from bkctl.user_data import private, unmarked_json
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from bkctl.codec.cipher import Cipher
+    from bkctl.codec.encryption.cipher import Cipher
 
 CHUNK = 64 << 10
 _TAG_SIZE, _OFFSET_SIZE, _NONCE_SIZE = 16, 8, 12

@@ -1,0 +1,1 @@
+"""Parses and formats the text that people write and read."""
