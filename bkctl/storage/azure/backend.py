@@ -78,6 +78,8 @@ _KEY_CODES = re.compile("KeyVault|EncryptionScope|CustomerSpecifiedEncryption")
 # The client raises these when a response is missing a required field.
 _DAMAGES = (AzureError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
 _CREDENTIALS = "check the account's name and key, or the SAS token and how long it is valid"
+# The library's default format for listings needs a newer API version than bkctl requests.
+_XML = "xml"
 _METADATA, _FOLDER = "metadata", "hdi_isfolder"
 _CODE_CHECKS = {
     "AuthenticationFailed": _CREDENTIALS,
@@ -153,9 +155,11 @@ class AzureStorage(CloudStorage):
             # later.
             last = token = ""
         listed = (
-            self._client.walk_blobs(folder, delimiter=delimiter)
+            self._client.walk_blobs(folder, delimiter=delimiter, response_format=_XML)
             if delimiter
-            else self._client.list_blobs(folder, include=self._listing_includes)
+            else self._client.list_blobs(
+                folder, include=self._listing_includes, response_format=_XML
+            )
         )
         pages: Any = listed.by_page(token or None)
         while True:
@@ -324,7 +328,7 @@ class AzureStorage(CloudStorage):
                     raise
 
     def _remove_folders(self, folder: str) -> None:
-        below = self._client.list_blobs(f"{folder}/", include=[_METADATA])
+        below = self._client.list_blobs(f"{folder}/", include=[_METADATA], response_format=_XML)
         inner = sorted((blob.name for blob in below if _is_folder(blob)), reverse=True)
         with self._open_tree() as tree:
             # Delete subdirectories before their parents.
