@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
 from operator import itemgetter
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Final
 
 import requests
 import urllib3
@@ -79,7 +79,7 @@ _KEY_CODES = re.compile("KeyVault|EncryptionScope|CustomerSpecifiedEncryption")
 _DAMAGES = (AzureError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
 _CREDENTIALS = "check the account's name and key, or the SAS token and how long it is valid"
 # The library's default format for listings needs a newer API version than bkctl requests.
-_XML = "xml"
+_XML: Final = "xml"
 _METADATA, _FOLDER = "metadata", "hdi_isfolder"
 _CODE_CHECKS = {
     "AuthenticationFailed": _CREDENTIALS,
