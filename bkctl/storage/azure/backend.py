@@ -18,6 +18,7 @@ from datetime import datetime
 from functools import partial
 from operator import itemgetter
 from typing import Any, BinaryIO, Final
+from xml.etree.ElementTree import ParseError
 
 import requests
 import urllib3
@@ -76,7 +77,15 @@ _TRANSIENT_CODES = frozenset(
 _DENIED_CODES = ("AuthorizationPermissionMismatch", "BlobArchived", "BlobBeingRehydrated")
 _KEY_CODES = re.compile("KeyVault|EncryptionScope|CustomerSpecifiedEncryption")
 # The client raises these when a response is missing a required field.
-_DAMAGES = (AzureError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
+_DAMAGES = (
+    ParseError,
+    AzureError,
+    ValueError,
+    LookupError,
+    TypeError,
+    AttributeError,
+    RecursionError,
+)
 _CREDENTIALS = "check the account's name and key, or the SAS token and how long it is valid"
 # The library's default format for listings needs a newer API version than bkctl requests.
 _XML: Final = "xml"
