@@ -74,7 +74,7 @@ class AzureFolders(FaultProxy):
     @property
     def folders(self) -> set[str]:
         with self._container() as container:
-            blobs = container.list_blobs(include=["metadata"])
+            blobs = container.list_blobs(include=["metadata"], response_format="xml")
             return {blob.name for blob in blobs if "hdi_isfolder" in (blob.metadata or {})}
 
     def forward(self, request: Request) -> Answer:
@@ -85,7 +85,7 @@ class AzureFolders(FaultProxy):
             if query.get("recursive") != ["false"]:
                 return _refused(400, "OperationNotSupportedOnDirectory")
             with self._container() as container:
-                if list(container.list_blobs(f"{key}/")):
+                if list(container.list_blobs(f"{key}/", response_format="xml")):
                     return _refused(409, "DirectoryNotEmpty")
         answer = super().forward(request)
         if query.get("comp") == ["list"]:

@@ -5,6 +5,7 @@ from base64 import b64encode
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from urllib.parse import parse_qs, urlsplit
 from uuid import uuid4
 
 import pytest
@@ -56,7 +57,8 @@ def file_of(tmp_path: Path, content: bytes) -> Path:
 
 def is_second_block(request: Request) -> bool:
     # Ids are base64, of what ends with the block's number.
-    return "comp=block&" in request.target and b64encode(b"00001").decode()[:-1] in request.target
+    is_block = parse_qs(urlsplit(request.target).query).get("comp") == ["block"]
+    return is_block and b64encode(b"00001").decode()[:-1] in request.target
 
 
 def is_completion(request: Request) -> bool:
