@@ -22,7 +22,7 @@ from tests.tidb.made import MadeTidb, meta_key, partitioned
 
 pytestmark = pytest.mark.usefixtures("at_once", "one_process")
 
-DROP, TRUNCATE = 4, 11
+DROP_DATABASE, DROP, TRUNCATE = 2, 4, 11
 STATEMENT = "FLASHBACK TABLE `shop`.`orders`"
 
 
@@ -44,12 +44,14 @@ class Shop:
         self.gc = {"tikv_gc_safe_point": gc_time(600), "tikv_gc_life_time": "2h5m58s"}
 
     def remove(self, kind=DROP, state=6):
-        """Drop or truncate the current shop.orders, and return the job's ID."""
+        """Drop or truncate the current shop.orders, or drop shop, and return the job's ID."""
         tidb = self.tidb
         table = tidb.now.tables["shop", "orders"]
         job = {"id": tidb.new_id(), "type": kind, "state": state, "start_ts": tidb.mark()}
         job |= {"schema_id": tidb.now.databases["shop"]["id"], "table_id": table["id"]}
-        if state == 6:
+        if kind == DROP_DATABASE:
+            tidb.drop_database("shop")
+        elif state == 6:
             tidb.drop_table("shop", "orders")
             after = tidb.create_table("shop", "orders") if kind == TRUNCATE else table
             job["binlog"] = {"TableInfo": after}
@@ -95,6 +97,13 @@ def test_a_dropped_table_gets_statements_for_before_and_after_the_restore(shop, 
     assert "GC may remove them in 2h00m." in told
     assert f"stop this restore, and run: {STATEMENT};" in told
     assert f"drop nothing, and run: {STATEMENT} TO `orders_flashback`;" in told
+
+
+def test_a_dropped_database_comes_back_as_a_whole(shop):
+    shop.remove(DROP_DATABASE)
+    told = shop.restore("--dry-run")
+    assert "run: FLASHBACK DATABASE `shop`;" in told
+    assert "run: FLASHBACK DATABASE `shop` TO `shop_flashback`;" in told
 
 
 def test_the_statement_comes_once_with_a_log(shop, tmp_path):
