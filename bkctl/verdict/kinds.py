@@ -190,6 +190,13 @@ class Kind(Enum):
         "backed up here, such as a clone or a successor; specify the backup that you mean by "
         "name, or delete the other cluster's backups",
     )
+    UNKNOWN_DROPS = Rule(
+        Level.LEFT_OUT,
+        "scope",
+        "--before-drop: selected tables exist after the selected time, and statements after "
+        "{ts:ts} are not known. If one of those has dropped or truncated them, this data is from "
+        "before an earlier statement; add the --pd of their cluster to check",
+    )
     COPY_LACKS_FINDINGS = Rule(
         Level.LEFT_OUT,
         "scope",

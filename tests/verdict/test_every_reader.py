@@ -150,6 +150,10 @@ ELSEWHERE = {
     ),
     Kind.COPY_LACKS_FINDINGS: ("verdict.test_every_reader", "test_a_copy_that_lacks_findings"),
     Kind.UNKNOWN_DDL: ("verdict.test_every_reader", "test_undo_suspects_unreadable_schemas"),
+    Kind.UNKNOWN_DROPS: (
+        "commands.restore.test_before_drop",
+        "test_what_still_exists_may_have_been_dropped_later",
+    ),
     Kind.UNKNOWN_IMPORTS: ("tidb.values.test_import_jobs", "test_corrupt_jobs_withhold_no_table"),
     Kind.STORES_WITHOUT_QUORUM: (
         "commands.history.test_notes",

@@ -7,12 +7,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
-from bkctl.codec.tso import format_ts
 from bkctl.commands.parsing.storage_url import beside
 from bkctl.commands.runtime.drop_summary import keep_moment
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import Advice, UsageError
 from bkctl.process import phases
 from bkctl.ui.terminal import log
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
     from bkctl.commands.options.log_backup import LogOptions
@@ -62,13 +64,7 @@ def before_drop(
                 "may lack the last rows; check its task with br log status"
             ).advising(Advice("To get the rows that the log has", {"before_drop": None}))
     if moment.may_be_outdated:
-        log.warning(
-            "note",
-            f"--before-drop: the selected names were in use again at "
-            f"{format_ts(moment.known_until)}, and later statements are not known. If they were "
-            f"dropped since, this data is from before an earlier statement; add the --pd of "
-            "their cluster to check",
-        )
+        current_verdict().admit([Notice(Kind.UNKNOWN_DROPS, {"ts": moment.known_until})])
     keep_moment(moment)
     return replace(backup, name=moment.backup, at=moment.ts if has_log else None)
 

@@ -157,7 +157,7 @@ class Shop:
         outcome, out = bkctl(*command), Path(command[command.index("--to") + 1])
         files = (list(csv.reader(path.open()))[1:] for path in out.glob("*.csv"))
         rows = sorted(row[1] for own in files for row in own)
-        if not outcome.code:
+        if outcome.code in (0, 8):
             out.rename(self.folder / f"done-{next(self.runs)}")
         return outcome, rows
 
@@ -187,6 +187,7 @@ def cluster(shop, monkeypatch):
     monkeypatch.setattr(DropRequest, "ask_cluster", ask)
 
 
+@pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize("statement", ["drop", "truncate"])
 def test_a_commit_after_the_first_step_is_kept(shop, statement):
     shop.insert(100, "new")
@@ -230,9 +231,40 @@ def test_the_newest_of_two_drops(shop):
     shop.drop("a")
     shop.insert(shop.create("a"), "second")
     outcome, rows = shop.export("--filter", "shop.a")
-    assert (rows, "in use again" in outcome.stderr) == (["old 100"], True)
+    assert (outcome.code, rows) == (8, ["old 100"])
     shop.drop("a")
-    assert shop.export("--filter", "shop.a")[1] == ["second"]
+    outcome, rows = shop.export("--filter", "shop.a")
+    assert (outcome.code, rows) == (0, ["second"])
+
+
+@pytest.mark.parametrize("log", [True, False])
+@pytest.mark.parametrize(
+    ("statement", "name", "code"),
+    [("truncate", "shop.a", 8), ("drop", "shop.*", 8), ("drop", "shop.a", 0)],
+)
+def test_what_still_exists_may_have_been_dropped_later(shop, statement, name, code, log):
+    getattr(shop, statement)("a")
+    shop.back_up("second")
+    outcome, rows = shop.export("--filter", name, log=log)
+    assert (outcome.code, "old 100" in rows) == (code, True), outcome.stderr
+    assert ("add the --pd" in outcome.stderr) == bool(code)
+
+
+def test_a_backup_shows_the_name_in_use_after_the_log_has_stopped(shop):
+    shop.drop("a")
+    command = shop.command("--before-drop", "--filter", "shop.a")
+    shop.create("a")
+    shop.back_up("second")
+    outcome, rows = shop.run(*command)
+    assert (outcome.code, rows) == (8, ["old 100"]), outcome.stderr
+
+
+@pytest.mark.parametrize("log", [True, False])
+def test_a_dropped_partition_cannot_be_dropped_later(shop, log):
+    shop.alter_partitions(20, "DROP PARTITION p1", [[111]], p2=112)
+    shop.back_up("second")
+    outcome, rows = shop.export("--filter", "shop.p", "--partition", "p1", log=log)
+    assert (outcome.code, rows) == (0, ["old 111"]), outcome.stderr
 
 
 def test_a_table_that_was_renamed_before_its_drop(shop):
@@ -330,13 +362,13 @@ def test_the_refusal_for_a_dropped_table_keeps_the_log(shop):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("name", ["crm.gone", "shop.queue"])
-def test_a_real_log(tmp_path: Path, name):
+@pytest.mark.parametrize(("name", "code"), [("crm.gone", 0), ("shop.queue", 8)])
+def test_a_real_log(tmp_path: Path, name, code):
     source = "--storage", real_backups() / "full", "--log", real_backups() / "log"
     outcome = bkctl(
         "export", *source, "--before-drop", "--filter", name, "--to", tmp_path, "--json"
     )
-    assert outcome.code == 0, outcome.stderr
+    assert outcome.code == code, outcome.stderr
     ts = outcome.document["before_drop"]["data_ts"]
     last = [each for each in sql_moments() if each["ts"] <= ts][-1]
     assert outcome.document["rows"] == len(last["tables"][name]["rows"]) > 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -14,6 +15,7 @@ from bkctl.history.sources.drops.statement import (
     Statement,
     exact_rule,
     first_statement,
+    has_selected,
     newest_statement,
     selected_ids,
 )
@@ -38,6 +40,11 @@ def moment_in_backups(request: DropRequest, storage: Storage) -> Moment:
     return _Search(request, storage).moment()
 
 
+def is_in_later_backup(request: DropRequest, storage: Storage, ts: int) -> bool:
+    """Return whether a backup that ends after `ts` has any of the selected tables or partitions."""
+    return _Search(request, storage).has_selected_after(ts)
+
+
 class _Search:
     def __init__(self, request: DropRequest, storage: Storage) -> None:
         self._request, self._storage, self._wanted = request, storage, request.wanted
@@ -54,27 +61,24 @@ class _Search:
         known_until = 0 if is_asked else newest.end_ts
         tables_at = cache(self._tables_at)
         if request.backup.name is not None:
-            end_ts = request.backup.open(self._storage).end_ts
-            first = first_statement(jobs, tables_at, end_ts)
-            return Moment(end_ts, request.backup.name, first, known_until)
-        statement = newest_statement(jobs, tables_at, None)
-        if statement is not None:
-            chain = self._before(statement)
-            self._check_newest(chain, statement.intact_ts)
-            names = {each.name.lower() for each in statement.drops}
-            is_in_use = not is_asked and any(
-                names & {each.full_name.lower(), each.database.name.lower()}
-                for each in newest.tables(self._wanted)
-            )
-            return Moment(chain.end_ts, chain.backups[-1], statement, known_until, is_in_use)
-        if is_asked:
+            chain = request.backup.open(self._storage)
+            statement = first_statement(jobs, tables_at, chain.end_ts)
+        elif (statement := newest_statement(jobs, tables_at, None)) is not None:
+            self._check_newest(chain := self._before(statement), statement.intact_ts)
+        elif is_asked:
             raise UsageError(
                 "--before-drop: the cluster's DDL history has no DROP or TRUNCATE of the selected "
                 "tables; check --filter"
             ).advising(Advice("To use the newest backup", {"before_drop": None}))
-        chain, is_replaced = self._by_ids(has_history=jobs.has_jobs)
-        self._check_newest(chain, MAX_TS)
-        return Moment(chain.end_ts, chain.backups[-1], None, known_until, is_replaced)
+        else:
+            self._check_newest(chain := self._by_ids(has_history=jobs.has_jobs), MAX_TS)
+        name = request.backup.name or chain.backups[-1]
+        may_be_outdated = not is_asked and self.has_selected_after(chain.end_ts)
+        return Moment(chain.end_ts, name, statement, known_until, may_be_outdated)
+
+    def has_selected_after(self, ts: int) -> bool:
+        newer = takewhile(lambda found: found[0].end_ts > ts, self._backups.chains())
+        return any(has_selected(tables, self._wanted) for _, tables in newer)
 
     def _check_newest(self, chain: ChainReader, until: int) -> None:
         """Raise DamagedBackupError if a skipped backup that ends by `until` is after `chain`."""
@@ -119,25 +123,21 @@ class _Search:
             f"older tables of the selected names, as of {format_ts(namesake.end_ts)}"
         ).advising(Advice("To use it", {BACKUP_ARGUMENT: namesake.backups[-1]}))
 
-    def _by_ids(self, *, has_history: bool) -> tuple[ChainReader, bool]:
-        """Return the newest backup with an ID that later ones lack, or else with the tables.
-
-        The second result is whether a later backup has other tables of the same names.
-        """
-        newest, later_ids, later_names = None, set[int](), set[str]()
+    def _by_ids(self, *, has_history: bool) -> ChainReader:
+        """Return the newest backup with an ID that later ones lack, or else with the tables."""
+        newest, later_ids = None, set[int]()
         for chain, tables in self._backups.chains():
             if tables and not self._backups.has_partitions(tables):
                 later_ids.update(id for each in tables for id in each.physical_ids)
                 continue
             lost = [e for e in tables if later_ids and selected_ids(e, self._wanted) - later_ids]
             if lost or (tables and has_history):
-                return chain, any(each.full_name.lower() in later_names for each in lost)
+                return chain
             newest = newest or (chain if tables else None)
             later_ids.update(id for each in chain.tables() for id in each.physical_ids)
-            later_names.update(each.full_name.lower() for each in tables)
         if newest is None:
             raise NoSuchTableError(
                 f"--filter {private(' '.join(self._wanted.texts))}: no backup has the selected "
                 "tables or partitions; check the spelling, or add --log"
             )
-        return newest, False
+        return newest

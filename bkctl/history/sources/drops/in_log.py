@@ -12,8 +12,15 @@ from functools import cache
 
 from bkctl.codec.tso import describe_ts, format_ts
 from bkctl.errors import Advice, UsageError
+from bkctl.history.sources.drops.in_backups import is_in_later_backup
 from bkctl.history.sources.drops.request import DropRequest
-from bkctl.history.sources.drops.statement import Moment, Statement, newest_statement, selected_ids
+from bkctl.history.sources.drops.statement import (
+    Moment,
+    Statement,
+    has_selected,
+    newest_statement,
+    selected_ids,
+)
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import earliest_base_end, open_base
 from bkctl.pitr.log.schemas import schema_reader_at
@@ -72,10 +79,11 @@ def moment_in_log(request: DropRequest, storage: Storage, log: LogBackup) -> Mom
             storage, None, start_ts, store_id=choice.store_id, cipher=choice.cipher
         ).backups[-1]
     hidden = frozenset(_changes(LogWindow(log, start_ts, ts), statement))
-    dropped = {each.full_name.lower() for each in before if _removed(each, request, statement)}
-    is_in_use = bool(known_until) and any(e.full_name.lower() in dropped for e in tables_at(end_ts))
+    may_be_outdated = bool(known_until) and (
+        has_selected(tables_at(end_ts), wanted) or is_in_later_backup(request, storage, end_ts)
+    )
     return Moment(
-        ts, name, statement, known_until, is_in_use, hidden, is_exact=True, is_idle=not last
+        ts, name, statement, known_until, may_be_outdated, hidden, is_exact=True, is_idle=not last
     )
 
 

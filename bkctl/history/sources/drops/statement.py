@@ -52,7 +52,8 @@ class Moment(Struct, frozen=True):
 
     - `statement`: None if no DDL history has it.
     - `known_until`: the time after which statements are unknown, or 0 if the cluster was asked.
-    - `is_name_in_use`: whether the dropped tables' names are in use at `known_until`.
+    - `may_be_outdated`: whether the source has newer data of the selection, which would be the
+      right one if a statement after `known_until` has removed it.
     - `hidden`: the statement's changes of meta keys up to `ts`, by key and commit timestamp.
     - `is_exact`: whether the data has all rows that the statement has removed.
     - `is_after_log`: whether `ts` is only the time that the log must reach for a new search.
@@ -63,21 +64,11 @@ class Moment(Struct, frozen=True):
     backup: str | None
     statement: Statement | None
     known_until: int
-    is_name_in_use: bool = False
+    may_be_outdated: bool = False
     hidden: frozenset[tuple[bytes, int]] = frozenset()
     is_exact: bool = False
     is_idle: bool = False
     is_after_log: bool = False
-
-    @property
-    def may_be_outdated(self) -> bool:
-        """Whether the user is likely to mean a statement after `known_until`.
-
-        A name is always in use after a TRUNCATE, so there only the statement's age is a sign.
-        """
-        drop = self.statement.drops[-1] if self.statement else None
-        is_unusual = drop is None or drop.removes_name or drop.finished_ts < self.known_until - DAY
-        return self.is_name_in_use and is_unusual
 
 
 def newest_statement(jobs: DropJobs, tables_at: TablesAt, until: int | None) -> Statement | None:
@@ -115,6 +106,11 @@ def selected_ids(table: TableInfo, wanted: TableFilter) -> set[int]:
     """Return the table's ID, and those of its `wanted` partitions that exist."""
     names = wanted.partitions
     return {table.id, *(e.id for e in table.partitions if not names or e.name.lower() in names)}
+
+
+def has_selected(tables: Iterable[TableInfo], wanted: TableFilter) -> bool:
+    """Return whether the selected `tables` have anything left that a statement could remove."""
+    return any(not wanted.partitions or selected_ids(each, wanted) != {each.id} for each in tables)
 
 
 def exact_rule(database: str, table: str) -> str:
