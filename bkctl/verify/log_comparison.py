@@ -199,16 +199,11 @@ class LogComparer:
         self.found = self.found.with_log(due={ts: ts in done for ts in due})
 
     def _awaits_second_backup(self, usable: Sequence[BackupSummary]) -> bool:
-        """Return whether the log spans only the newest backup, as its first or by a truncation."""
-        own = [
-            each
+        """Return whether the log spans only the newest backup, as after its start or truncation."""
+        return len(usable) == 1 and all(
+            each.as_of <= usable[0].as_of
             for each in self._catalog.backups
             if each.is_complete and self._log.is_of_cluster(each.facts.cluster_id or 0)
-        ]
-        return (
-            len(usable) == 1
-            and (len(own) == 1 or self._log.range.is_truncated)
-            and all(each.as_of <= usable[0].as_of for each in own)
         )
 
     def with_stores(self, against: Against, base: str | None, known: ReplicaCheck | None) -> None:

@@ -514,7 +514,8 @@ class Verifier:
         chain = list(chains.ancestry(chains.look_up(name)))[::-1]
         is_plain = meta is not None and not all(file.cipher_iv for file in meta.files)
         refusal, warning = self._checks.plaintext(chain, self._cipher, name if is_plain else "")
-        if warning:
+        # Otherwise the key is in use, and its first backup has adopted the plaintext ones.
+        if warning and not self.catalog.adoptions.is_required:
             self._notify(warning)
         return [Finding(META_NAME, None, refusal)] if refusal else []
 

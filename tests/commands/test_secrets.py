@@ -119,6 +119,17 @@ def test_plaintext_increment_is_refused_unless_a_release_can_have_written_it(sit
     assert "although its base n1 is" in done.stdout + done.stderr
 
 
+def test_verify_warns_of_plaintext_only_until_a_backup_has_used_the_key(site):
+    verify = "verify", "--all", "--storage", "repo", "--warnings-only", *CRYPTER
+    night(1)
+    assert "n1 is not encrypted, although a key" in bkctl(*verify).stderr
+    night(2, *CRYPTER)
+    done = bkctl(*verify)
+    assert (done.code, done.stdout + done.stderr) == (0, "")
+    night(3, "--crypter.method", "plaintext")
+    assert bkctl(*verify).code == 5
+
+
 def test_encrypted_report_has_no_keys_of_locks(site):
     for key in (b"primary", b"secret"):
         site.store.must_prewrite_put(key, b"v", b"primary", at(0.6))

@@ -193,7 +193,10 @@ def test_a_log_without_two_backups_warns(repo: Path, tmp_path: Path) -> None:
     assert "compared    no: it lacked the backups" in bkctl("status", *source).stdout
 
 
-def test_no_comparison_is_due_after_the_first_backup(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_earlier", [False, True])
+def test_no_comparison_is_due_after_the_logs_first_backup(tmp_path: Path, has_earlier) -> None:
+    if has_earlier:
+        backup(tmp_path / "repo/before-the-log", 60, BASE)
     backup(tmp_path / "repo/base", 100, BASE)
     outcome = bkctl("verify", "--storage", tmp_path / "repo", "--log", log_of(tmp_path / "log"))
     assert (outcome.code, "spans no two" in outcome.stderr) == (0, True)
