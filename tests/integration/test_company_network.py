@@ -55,9 +55,7 @@ def test_the_tutorial(release, tmp_path):
         lines = "".join(outputs).splitlines()
         # The export of the trial always warns that its backup is filtered.
         warnings = [line for line in lines if "warning" in line and "only tables" not in line]
-        # Since 8.5.6, the restore prints the statement that corrects the cluster's ID.
-        expected = ["cluster_id row of mysql.tidb"] * (release.version >= (8, 5, 6))
-        assert [each.rpartition(": ")[2] for each in warnings] == expected
+        assert warnings == []
         assert not [line for line in lines if PASSWORD in line]
         assert set(site.proxy.targets) == set(site.proxy.routes)
         assert site.proxy.clients == {f"{NETWORKS['manage']}.{each}" for each in (1, 2, CONTROL)}

@@ -103,13 +103,14 @@ def run_night(user):
 
 
 def start_restored(cluster, output, truth):
-    """Start TiDB after a restore, run the one statement that is left to do, and check the rows."""
-    (warning,) = warnings_in(output)
-    assert warning.endswith(".sql: cluster_id row of mysql.tidb")
+    """Start TiDB after a restore, and check the rows and the cluster's ID."""
+    assert warnings_in(output) == []
+    (own_id,) = re.findall(r"cluster (\d+): restored", output)
     cluster.start()
     with cluster.sql() as sql:
-        sql.run(re.search(r"UPDATE mysql\.tidb .*", output)[0])
-        assert sql.number("SELECT ROW_COUNT()") == 1
+        row = "SELECT VARIABLE_VALUE FROM mysql.tidb WHERE VARIABLE_NAME = 'cluster_id'"
+        assert sql.number(row) == int(own_id)
+        sql.run("ADMIN CHECK TABLE mysql.tidb")
         sql.assert_restored(truth)
         workload.assert_accepts_new_rows(sql, "shop")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -16,8 +16,9 @@ from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import StoreClient
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, TS_SIZE
 from bkctl.process import heartbeat
+from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.cluster.checks.preflight import Layout
-from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, TikvProperties, write_records
 from bkctl.sst.format.file_reader import SstSource
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.add_properties import FileTail, is_extensible, tail_with_properties
@@ -61,6 +62,12 @@ class Loader(Struct, frozen=True):
     def writer(self) -> OnePhaseWriter:
         """Writes transactions instead, under the same rate limit, guard and deadline."""
         return OnePhaseWriter(self.stores, self.seconds, self.importer.take, self.importer.guard)
+
+    def load_pairs(self, pairs: Iterable[tuple[bytes, bytes]], ts: int, folder: Path) -> None:
+        """Ingest a few raw keys and their values as a commit at `ts`, through files in `folder`."""
+        if versions := [BackedUpVersion(*each) for each in sorted(pairs)]:
+            for files in write_records([PairBatch.of(versions)], ts, folder, cipher=self.cipher):
+                self.load_all(files)
 
     def load_all(self, files: Sequence[RecordFile], backup_name: str = "") -> None:
         """Ingest the files of one key range together, Region by Region, and delete them.

@@ -86,7 +86,6 @@ from bkctl.restore.plan import RestorePlan, planning
 from bkctl.storage.base import Storage
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.schema.restore_marks import RestoreMark, unfinished_mark
-from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.verdict.notice import Notify, routine
 from bkctl.verify.files.file import Finding
 
@@ -259,7 +258,7 @@ class _ClusterRestore:
         if not (self._is_undisturbed if request.read_back is None else request.read_back):
             return None
         edited = self._ttl.edited
-        edited = edited if self._settings is None else edited | META_KEYS
+        edited = edited if self._settings is None else edited | self._settings.edited
         later = self._checkpoint.compared_at, edited
         return ReadBack(request.what, plan.loaded, plan.schemas, self._layout, *later)
 
@@ -450,8 +449,11 @@ class _ClusterRestore:
                 with PrivateFolder(_TEMPORARY, request.what.fetching.work_dir) as folder:
                     self._ttl.apply(self._plan.end_ts, self._loader(folder), folder)
                     if self._settings is not None:
-                        self._settings.copy_counters(
-                            self._plan.end_ts, self._loader(folder), folder
+                        self._settings.write_corrections(
+                            self._plan.end_ts,
+                            self._loader(folder),
+                            folder,
+                            on_top=request.into_nonempty,
                         )
             if not findings and self._removes_mark():
                 self._set_unfinished(None)

@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
+from msgspec import Struct
+
 from bkctl.tidb.row.decode import text_in_handle, text_in_row
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo
 from bkctl.tidb.tablecodec import TablePart
 
 _SETTING = b"new_collation_enabled"
+
+
+class SettingRow(Struct, frozen=True):
+    """A row of mysql.tidb: its raw `key`, the encoded `row`, and the variable's `value`."""
+
+    key: bytes
+    row: bytes
+    value: bytes
 
 
 def new_collations(schemas: SchemaReader) -> bool | None:
@@ -33,10 +43,16 @@ def read_new_collations(schemas: SchemaReader, table: TableInfo) -> bool:
 
 def read_setting(schemas: SchemaReader, table: TableInfo, setting: bytes) -> bytes | None:
     """Return the value of a variable in `table`, which is mysql.tidb, or None if it has no row."""
+    found = find_setting(schemas, table, setting)
+    return None if found is None else found.value
+
+
+def find_setting(schemas: SchemaReader, table: TableInfo, setting: bytes) -> SettingRow | None:
+    """Return the row of a variable in `table`, which is mysql.tidb, if it has one."""
     name, value = (table.column_id(each) for each in ("variable_name", "variable_value"))
     part = TablePart(table.id)
     for raw_key, row in schemas.records(part.prefix, part.end):
         found = text_in_row(row, name) or text_in_handle(raw_key[len(part.prefix) :])
         if found == setting:
-            return text_in_row(row, value) or b""
+            return SettingRow(raw_key, row, text_in_row(row, value) or b"")
     return None

@@ -54,12 +54,16 @@ class TiFlashReplicas(Statements, frozen=True):
     count: int
 
 
-class MovedCounter(Struct, frozen=True):
-    """The meta `key` and `value` at which a newly started TiDB finds a renamed table's counter."""
+class Correction(Struct, frozen=True):
+    """A raw `key` and `value` that a restore writes for the table `name`, on top of the backup.
+
+    `original` is the backup's value of a row.
+    """
 
     name: str
     key: bytes
     value: bytes
+    original: bytes = b""
 
 
 class ClusterSettings(Struct, frozen=True):
@@ -70,8 +74,8 @@ class ClusterSettings(Struct, frozen=True):
     - `policies`: the placement policies, by ID.
     - `policy_uses`: the tables and partitions that use each placement policy, by policy ID.
     - `tiflash_replicas`, `attributes`, `affinities`: SQL that reapplies them.
-    - `auto_increments`: the AUTO_INCREMENT counters that are under another database.
-    - `cluster_id`: SQL that corrects the cluster ID in mysql.tidb, if the target has another one.
+    - `auto_increments`: the AUTO_INCREMENT counters of renamed tables, where a new TiDB looks.
+    - `cluster_id`: the row of mysql.tidb with the target's ID, or SQL that writes it.
     - `unfinished_tables`: the tables that were still being loaded, and that TiDB refuses.
     - `problems`: messages about metadata that could not be interpreted.
     """
@@ -81,9 +85,9 @@ class ClusterSettings(Struct, frozen=True):
     policy_uses: dict[int, list[PolicyUse]] = field(default_factory=dict)
     tiflash_replicas: list[TiFlashReplicas] = field(default_factory=list)
     attributes: list[Statements] = field(default_factory=list)
-    auto_increments: list[MovedCounter] = field(default_factory=list)
+    auto_increments: list[Correction] = field(default_factory=list)
     affinities: list[Statements] = field(default_factory=list)
-    cluster_id: Statements | None = None
+    cluster_id: Correction | Statements | None = None
     unfinished_tables: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
@@ -260,7 +264,7 @@ def _add_table(
     if own.auto_id_cache == 1 and last_id > counters.get(table.database.id, 0):
         key = hash_range(b"DB:%d" % table.database.id, b"IID:%d" % table.id)[0]
         signed = last_id - (last_id >> 63 << 64)
-        settings.auto_increments.append(MovedCounter(table.full_name, key, b"%d" % signed))
+        settings.auto_increments.append(Correction(table.full_name, key, b"%d" % signed))
     if own.affinity is not None:
         # Setting the same level again creates the groups that PD lacks.
         sql = alter(f"AFFINITY={string_literal(own.affinity.level)}")

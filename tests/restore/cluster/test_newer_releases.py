@@ -17,7 +17,7 @@ from tests.support.console import Outcome
 from tests.support.fake_cluster.cluster import CLUSTER_ID, Cluster
 from tests.support.inline_execution import inline
 from tests.support.take_backup import backup
-from tests.tidb.made import eb, index, row_key, row_v2
+from tests.tidb.made import eb, index, row_key, row_v1, row_v2
 from tests.tidb.stores import opened
 
 pytestmark = pytest.mark.usefixtures("at_once")
@@ -65,7 +65,7 @@ RELEASES = {
 
 
 def make_backup(
-    folder: Path, version: bytes, cluster_id: int | None = None, **table: object
+    folder: Path, version: bytes, cluster_id: int | None = None, row=row_v2, **table: object
 ) -> tuple[Archive, int]:
     """Return a backup with this bootstrap version and this row in mysql.tidb, and its end."""
     store, tidb = opened(folder / "store")
@@ -73,7 +73,7 @@ def make_backup(
         tidb.insert(tidb.create_table("test", "t", cache_table_status=0, **table)["id"], 1, b"row")
         tidb.put(BOOTSTRAP_KEY, version)
         if cluster_id is not None:
-            tidb.put(ID_KEY, row_v2({2: b"%d" % cluster_id, 3: None}))
+            tidb.put(ID_KEY, row({2: b"%d" % cluster_id, 3: None}))
         end = tidb.mark()
     with inline():
         backup(folder / "store", folder / "backups", end_ts=end)
@@ -187,6 +187,7 @@ def test_an_upgrade_in_the_log_counts_from_its_time(tmp_path: Path) -> None:
     [
         (b"230", 7, (), [UPDATE]),
         (b"230", 7, META_KEYS, [UPDATE]),
+        (b"230", CLUSTER_ID + 1, META_KEYS, [UPDATE]),
         (b"230", CLUSTER_ID, (), []),
         (b"220", 7, (), [UPDATE]),
         (b"220", None, (), []),
@@ -205,6 +206,32 @@ def test_the_id_of_another_cluster_gets_a_statement(
         done = restore(archive, cluster, tmp_path, "--json", *options)
     assert statements(done) == expected
     assert ("cluster_id row of mysql.tidb" in done.stderr) == bool(expected)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("row", [row_v1, row_v2])
+def test_the_id_that_another_pd_has_generated_is_corrected(row, tmp_path: Path) -> None:
+    archive, end = make_backup(tmp_path, b"230", CLUSTER_ID + 1, row)
+    backed_up = archive.contents[-1]
+    with Cluster(tmp_path / "cluster", stores=1, version="8.5.7") as cluster:
+        done = restore(archive, cluster, tmp_path, "--json")
+        assert cluster.contents(end) == backed_up
+        assert cluster.contents() == backed_up | {ID_KEY: row({2: b"%d" % CLUSTER_ID, 3: None})}
+    assert (statements(done), "warning" in done.stderr) == ([], False)
+    (item,) = done.document["settings"]["items"]
+    assert (item["kind"], item["status"]) == ("cluster_id", "restored")
+
+
+@pytest.mark.thorough
+def test_a_later_time_can_be_restored_on_top_of_a_corrected_id(tmp_path: Path) -> None:
+    archive, end = make_backup(tmp_path, b"230", CLUSTER_ID + 1)
+    log = LogWriter(tmp_path / "log", end - 1).without_filter()
+    log.put(BOOTSTRAP_KEY, b"230", end + 10, end + 11)
+    later = "--log", log.finish(end + 30), "--at", end + 20, "--into-nonempty", "--verify"
+    with Cluster(tmp_path / "cluster", stores=1, version="8.5.7") as cluster:
+        for options in ((), later, later):
+            assert statements(restore(archive, cluster, tmp_path, "--json", *options)) == []
+            assert cluster.contents()[ID_KEY] == row_v2({2: b"%d" % CLUSTER_ID, 3: None})
 
 
 @pytest.mark.thorough

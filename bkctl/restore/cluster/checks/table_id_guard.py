@@ -158,7 +158,7 @@ class TableIds(Struct, frozen=True):
             for ts in self.counted_at
         ):
             return False
-        at_backup = Reader(layout, pd, self.end_ts)
+        at_backup = Reader(layout, pd, self.end_ts + 1)  # With the restore's own corrections.
         return all([*now.pairs(*keys)] == [*at_backup.pairs(*keys)] for keys in _settings(now))
 
 

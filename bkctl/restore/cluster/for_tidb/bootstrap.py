@@ -11,12 +11,13 @@ Source: `currentBootstrapVersion` and the ranges reserved for patches in TiDB's 
 
 from __future__ import annotations
 
-from bkctl.tidb.row.collations import read_setting
+from bkctl.tidb.row.collations import find_setting
 from bkctl.tidb.schema.meta_reader import Records, SchemaReader
+from bkctl.tidb.settings.cluster_settings import Correction, Statements
 from bkctl.tidb.tablecodec import string_key
 
 BOOTSTRAP_KEY = string_key(b"BootstrapKey")
-_CLUSTER_ID = b"cluster_id"
+_TABLE, _CLUSTER_ID = "mysql.tidb", b"cluster_id"
 _FIRST_WITH_CLUSTER_ID = 226
 
 # No release before the one named has this bootstrap version, or a higher one. A series has a range
@@ -62,14 +63,26 @@ def earliest_release(bootstrap_version: int) -> tuple[int, int, int]:
     return max(reached, default=(0, 0, 0))
 
 
-def has_other_cluster_id(records: Records, bootstrap_version: int, cluster_id: int) -> bool:
-    """Return whether mysql.tidb names another cluster than `cluster_id`.
+def correct_cluster_id(
+    records: Records, bootstrap_version: int, cluster_id: int
+) -> Correction | Statements | None:
+    """Return what makes mysql.tidb name the cluster `cluster_id`, if it names another one.
 
-    If `records` lack the row, a later restore can add it, so the bootstrap version decides.
+    The IDs that PD generates have the same length, so one replaces another in either row format.
+    Any other ID is left to SQL. So is a row that `records` lack, because a later restore can add
+    it; the bootstrap version then decides.
     """
-    schemas = SchemaReader(records)
+    schemas, own = SchemaReader(records), b"%d" % cluster_id
+    update = (
+        f"UPDATE mysql.tidb SET VARIABLE_VALUE = '{cluster_id}' WHERE VARIABLE_NAME = 'cluster_id';"
+    )
+    by_sql = Statements(_TABLE, (update,))
     for database in schemas.databases:
         for table in schemas.tables(database) if database.name.lower() == "mysql" else ():
-            if table.name.lower() == "tidb" and (row := read_setting(schemas, table, _CLUSTER_ID)):
-                return row != b"%d" % cluster_id
-    return bootstrap_version >= _FIRST_WITH_CLUSTER_ID
+            if table.name.lower() == "tidb" and (old := find_setting(schemas, table, _CLUSTER_ID)):
+                if old.value == own:
+                    return None
+                if len(old.value) != len(own) or old.row.count(old.value) != 1:
+                    return by_sql
+                return Correction(_TABLE, old.key, old.row.replace(old.value, own), old.row)
+    return by_sql if bootstrap_version >= _FIRST_WITH_CLUSTER_ID else None

@@ -5,7 +5,7 @@
     TiFlash replicas     SQL
     table attributes     SQL
     AFFINITY             SQL
-    cluster ID           SQL, for the row of mysql.tidb that has the ID of the source cluster
+    cluster ID           the row of mysql.tidb that has the ID of the source cluster is corrected
     AUTO_INCREMENT       a counter that a newly started TiDB would not find is copied to its place
 
 All of this applies only to a restore that includes TiDB's meta keys.
@@ -27,14 +27,13 @@ from bkctl.clients.release import oldest_version
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.cluster.checks.downgrade import check_downgrade
-from bkctl.restore.cluster.for_tidb.bootstrap import has_other_cluster_id, read_bootstrap_version
+from bkctl.restore.cluster.for_tidb.bootstrap import correct_cluster_id, read_bootstrap_version
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.tidb.settings.cluster_settings import (
     ClusterSettings,
+    Correction,
     PolicyUse,
     Statements,
     TiFlashReplicas,
@@ -48,6 +47,7 @@ from bkctl.tidb.settings.placement_policies import (
     derive_rules,
 )
 from bkctl.tidb.settings.resource_groups import ResourceGroup
+from bkctl.tidb.tablecodec import META_KEYS
 from bkctl.user_data import private
 from bkctl.verdict.decision import Verdict
 
@@ -149,12 +149,7 @@ def read_settings(
         version = read_bootstrap_version(records)
         if downgrade := check_downgrade(records, version, oldest_version(pd.stores()), verdict):
             settings.problems.insert(0, downgrade)
-        if has_other_cluster_id(records, version, pd.cluster_id):
-            update = (
-                f"UPDATE mysql.tidb SET VARIABLE_VALUE = '{pd.cluster_id}' "
-                "WHERE VARIABLE_NAME = 'cluster_id';"
-            )
-            settings = replace(settings, cluster_id=Statements("mysql.tidb", (update,)))
+        settings = replace(settings, cluster_id=correct_cluster_id(records, version, pd.cluster_id))
     except CorruptionError as e:
         settings.problems.append(f"cannot read the version or cluster_id of the backup's TiDB: {e}")
     return settings
@@ -171,7 +166,7 @@ class SettingsRestore:
 
         If PD rejects a setting, it is reported as failed and the others are still created.
         """
-        found = self._found
+        found, id_row = self._found, self._found.cluster_id
         problems = [*found.problems]
         settings = [self._restore_group(group, dry_run) for group in found.resource_groups]
         problems += [
@@ -191,29 +186,41 @@ class SettingsRestore:
         for kind, reason, listed in (
             (SettingKind.TABLE_ATTRIBUTES, "", found.attributes),
             (SettingKind.AFFINITY, AFFINITY_LIMIT, found.affinities),
-            (SettingKind.CLUSTER_ID, _SOURCE_ID, [found.cluster_id] if found.cluster_id else []),
+            (
+                SettingKind.CLUSTER_ID,
+                _SOURCE_ID,
+                [id_row] if isinstance(id_row, Statements) else [],
+            ),
         ):
             settings += [
                 Setting(kind, each.name, SettingStatus.MANUAL, reason, each.sql) for each in listed
             ]
         status = SettingStatus.PLANNED if dry_run else SettingStatus.RESTORED
-        settings += [
-            Setting(SettingKind.AUTO_INCREMENT, each.name, status) for each in found.auto_increments
-        ]
+        settings += [Setting(kind, each.name, status) for kind, each in self._corrections()]
         settings += map(self._tiflash_replica, found.tiflash_replicas)
         return SettingsReport(tuple(settings), tuple(problems))
 
-    def copy_counters(self, end_ts: int, loader: Loader, folder: Path) -> None:
-        """Write the misplaced counters after the load of a backup up to `end_ts`.
+    @property
+    def edited(self) -> KeySet:
+        """The key ranges in which `write_corrections` may write."""
+        return META_KEYS | KeySet.of(KeyRange(e.key, e.key + b"\0") for _, e in self._corrections())
+
+    def write_corrections(self, end_ts: int, loader: Loader, folder: Path, *, on_top: bool) -> None:
+        """Write the misplaced counters and the cluster's ID after a backup up to `end_ts`.
 
         They are committed just after it, so that a read at that timestamp still matches the backup.
+        `on_top` of an earlier restore, that read would find its correction, which is undone first.
         """
-        pairs = sorted((each.key, each.value) for each in self._found.auto_increments)
-        if versions := [BackedUpVersion(*each) for each in pairs]:
-            for files in write_records(
-                [PairBatch.of(versions)], end_ts + 1, folder, cipher=loader.cipher
-            ):
-                loader.load_all(files)
+        found = [each for _, each in self._corrections()]
+        originals = ((each.key, each.original) for each in found if on_top and each.original)
+        loader.load_pairs(originals, end_ts, folder)
+        loader.load_pairs(((each.key, each.value) for each in found), end_ts + 1, folder)
+
+    def _corrections(self) -> Iterator[tuple[SettingKind, Correction]]:
+        for each in self._found.auto_increments:
+            yield SettingKind.AUTO_INCREMENT, each
+        if isinstance(self._found.cluster_id, Correction):
+            yield SettingKind.CLUSTER_ID, self._found.cluster_id
 
     @cached_property
     def _tiflash_stores(self) -> int:

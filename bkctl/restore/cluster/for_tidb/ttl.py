@@ -11,7 +11,7 @@ hide no change of a later backup that is restored into the same cluster.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -21,12 +21,10 @@ from bkctl.clients.pd import PdClient
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
-from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
 from bkctl.restore.cluster.checks.preflight import Layout, Reader
 from bkctl.restore.cluster.checks.table_id_guard import read_next_global_id
 from bkctl.restore.cluster.for_tidb.pd_settings import Setting, SettingKind, SettingStatus
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.store.datadir.store_ident import API_V2
 from bkctl.tidb.settings.ttl_tables import TtlTable, read_ttl_tables
@@ -99,23 +97,15 @@ class TtlSwitch:
 
     def apply(self, end_ts: int, loader: Loader, folder: Path) -> None:
         """Write the definitions after the load of a backup up to `end_ts`; this can be repeated."""
-
-        def write(ts: int, pairs: Iterable[tuple[bytes, bytes]]) -> None:
-            if versions := [BackedUpVersion(*each) for each in pairs]:
-                for files in write_records(
-                    [PairBatch.of(versions)], ts, folder, cipher=loader.cipher
-                ):
-                    loader.load_all(files)
-
         for prefix, tables in self._tables.items():
             # What an earlier restore wrote would differ from this backup, or ignore --keep-ttl.
             earlier = self._already_off(prefix, tables, end_ts + 1)
             as_backed_up = [(each.meta_key, each.enabled) for each in earlier]
-            write(end_ts, as_backed_up)
-            if self._request.disable_ttl:
-                write(end_ts + 1, ((each.meta_key, each.disabled) for each in tables))
-            else:
-                write(end_ts + 1, as_backed_up)
+            loader.load_pairs(as_backed_up, end_ts, folder)
+            off = ((each.meta_key, each.disabled) for each in tables)
+            loader.load_pairs(
+                off if self._request.disable_ttl else as_backed_up, end_ts + 1, folder
+            )
 
     def _already_off(self, prefix: bytes, tables: list[TtlTable], ts: int) -> list[TtlTable]:
         if not (self._request.into_nonempty or self._request.resume):
