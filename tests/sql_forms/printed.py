@@ -26,6 +26,7 @@ WATCHED = (
     "tests/export/test_accounts.py",
     "tests/history/undo/*",
     "tests/restore/*test_consequences.py",
+    "tests/restore/*test_newer_releases.py",
     "tests/restore/*test_pd_settings.py",
     "tests/restore/*test_ttl.py",
     "tests/restore/test_left_sql.py",

@@ -39,6 +39,7 @@ _ABOUT_OBJECTS = {
     4139: "no such sequence",
     8111: "no such prepared statement",
     8148: "a made-up table's TTL column has no time",
+    8170: "no such import job",
     8224: "no such DDL job",
     8239: "no such placement policy",
 }

@@ -1,5 +1,6 @@
 """Shows the form check the statements that no other test without a cluster sends or prints."""
 
+import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
@@ -12,8 +13,9 @@ from bkctl.history.undo.execution import apply
 from bkctl.history.undo.execution.locks import LOCK_SETTINGS
 from bkctl.history.undo.execution.reloads import RELOADS
 from bkctl.history.undo.rules.live_table import LiveTables
-from bkctl.history.undo.rules.time_zones import ZoneFinder
+from bkctl.history.undo.rules.time_zones import Image, Reversal, ZoneEvidence, ZoneFinder
 from bkctl.history.undo.steps import Action, Step
+from bkctl.restore.cluster.for_tidb import queued_jobs
 from bkctl.restore.tidb import flashback
 from bkctl.restore.tidb.objects import next_ids, publish_tables
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
@@ -21,16 +23,17 @@ from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.replacing import carry_over
 from bkctl.restore.tidb.settings.omissions import OmittedSettings
 from bkctl.restore.tidb.settings.settings_sql import SettingsSql
-from bkctl.tidb.accounts.model import Account, AccountName, Grant, Login
+from bkctl.tidb.accounts.model import GRANT_OPTION, Account, AccountName, Grant, Login
 from bkctl.tidb.accounts.statements import login_steps, privilege_steps
 from bkctl.tidb.rewrite.expressions import Expressions
-from bkctl.tidb.rewrite.write_rules import survives_in
+from bkctl.tidb.rewrite.write_rules import WriteRules, describe_full_counter, survives_in
 from bkctl.tidb.schema import ddl, repair_statements
 from bkctl.tidb.schema.sequences import restart_statements
 from bkctl.tidb.schema.table_info import NO_DEFAULT, NOT_NULL, ForeignKey, Name, read_model
 from bkctl.tidb.settings.placement_policies import PlacementPolicy
 from bkctl.tidb.settings.resource_groups import QueryLimit, ResourceGroup
 from bkctl.tidb.values import decode_column as kinds
+from bkctl.user_data import unmarked
 from tests.sql_forms.forms import statements_in
 from tests.sql_forms.watch import note
 from tests.tidb.made import PUBLIC, column, index, name_of, table_info
@@ -155,6 +158,26 @@ def test_an_undo_asks_for_the_partition_of_a_row(kind, bounds):
     noted(f"SELECT ({each}) AS c" for each in found)
 
 
+def test_an_undo_checks_an_index_and_a_constraint_in_a_time_zone():
+    day = column(2, "v", 1, kinds.DATE) | {"generated_expr_string": "date(`id`)"}
+    more = {"index_info": [index(1, "i")], "constraint_info": [check("a")], "pk_is_handle": False}
+    table = model(cols=[column(1, "id", 1, kinds.TIMESTAMP), day], **more)
+    info = SimpleNamespace(database=SimpleNamespace(name="d"), name="t")
+    history = Mock(definitions=[Mock(info=info, model=table)])
+    expressions, no_entries = Expressions(table), Mock(find=Mock(return_value=None))
+    row = Image(b"", "_tidb_rowid = 1", {"id": "'2024-10-27 00:30:00'"})
+    evidence = ZoneEvidence(history, Mock(expressions=expressions), no_entries)
+    conditions = evidence.condition(Reversal(None, row, None, None))
+    assert "FORCE INDEX (`i`)" in conditions
+    note(f"SELECT ({conditions}) AS c, ({expressions.passes(*table.constraints, row.values)}) AS c")
+
+
+def test_an_undo_looks_for_a_partition_in_the_live_table():
+    info = SimpleNamespace(database=SimpleNamespace(name="d"), name="t", partitions=[8])
+    live = LiveTables(Mock(rows=session([(9,)]).rows, server="TiDB"))
+    assert "ID 8" in live.describe_difference(Mock(id=8, definitions=[Mock(info=info)]))
+
+
 def test_an_undo_compares_computed_values_of_every_type():
     numbers = kinds.LONGLONG, kinds.DECIMAL, kinds.FLOAT, kinds.DOUBLE, kinds.JSON, min(kinds.TEXTS)
     for kind in (*numbers, kinds.YEAR, kinds.DATE, kinds.TIME, kinds.DATETIME):
@@ -273,3 +296,25 @@ def test_logins_are_created_and_changed(login):
     for live, verb in ((None, "CREATE USER"), (Account(account.name), "ALTER USER")):
         steps = login_steps(account, live)
         assert noted(sql for each in steps for sql in (each.sql, *each.fallback)).startswith(verb)
+
+
+def test_the_grant_option_alone_is_granted_with_usage():
+    account = Account(AccountName("app", "%"), grants=frozenset([Grant("", "", "", GRANT_OPTION)]))
+    assert "GRANT USAGE" in noted(each.sql for each in privilege_steps(account))
+
+
+def test_a_counter_in_a_generated_column_needs_a_setting():
+    computed = column(2, "v", 1) | {"generated_expr_string": "`id`"}
+    rules = WriteRules(model(cols=[column(1, "id", 515, kinds.LONGLONG), computed]))
+    assert noted(f"SET SESSION {each}" for each in rules.create_settings)
+
+
+def test_statements_within_advice():
+    table = model(cols=[column(1, "id", 515, kinds.TINY)], auto_inc_id=200)
+    [full] = describe_full_counter(table, TABLE)
+    note(unmarked(full).partition("run: ")[2].replace("= N", "= 1"))
+    assert "FORCE AUTO_INCREMENT" in full
+    job = {"job_id": b"5", "job_meta": b'{"type": 4}', "id": b"5", "status": b"pending"}
+    for describe in (queued_jobs._describe_ddl, queued_jobs._describe_import):
+        [statement] = re.findall(r"and run ([A-Z ]+5)", describe(job).warning)
+        note(statement)
