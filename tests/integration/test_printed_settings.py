@@ -1,4 +1,4 @@
-"""The statements that `restore --pd` prints for AFFINITY and the cluster ID have their effect."""
+"""`restore --pd` corrects the cluster ID, and its statements for AFFINITY have their effect."""
 
 from pathlib import Path
 
@@ -47,12 +47,12 @@ def test_affinity_and_the_cluster_id_are_right_after_the_printed_statements(rele
         assert "downgrade" not in done.stderr
         target.start()
         with target.sql() as sql:
-            assert (_has_groups(sql), sql.number(_CLUSTER_ID)) == ([False] * 4, source_id)
+            assert sql.number(_CLUSTER_ID) == target.ask_pd("cluster")["id"] != source_id
+            assert _has_groups(sql) == [False] * 4
             script = Path(done.stdout.split()[-1]).read_text()
             for statement in script.split(";\n")[:-1]:
                 sql.run(statement)
             assert _has_groups(sql) == [True] * 4
-            assert sql.number(_CLUSTER_ID) == target.ask_pd("cluster")["id"] != source_id
             assert _definitions(sql) == definitions
             assert sql.run("SELECT id FROM information_schema.attributes") == [
                 (b"schema/test/cached",)
