@@ -1,35 +1,87 @@
-"""Add the comparison with later backups and stores to the verification of a log."""
+"""Verify the logs in a repository, and compare a log with later backups and stores."""
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from bkctl.commands.options.region_map import naming_region_map
+from bkctl.commands.verify.run import Run, notify_or_doubt, with_place
 from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.repository.catalog.log_comparisons import Extent
 from bkctl.verify.log_comparison import LogComparer, LogRequest
 
 if TYPE_CHECKING:
+    from bkctl.process.events import Listener
     from bkctl.source.model.replica_check import ReplicaCheck
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.against.comparison_plan import Against
     from bkctl.verify.jobs.dispatcher import VerifyWorkers
     from bkctl.verify.result import Verification
+    from bkctl.verify.verifier import Verifier
+
+    _Compare = Callable[[Verification, StorageSpec], Verification]
 
 
-def spec_within(repository: StorageSpec, name: str) -> StorageSpec:
+def verify_logs(
+    run: Run,
+    verifier: Verifier,
+    spec: StorageSpec,
+    names: list[str],
+    compare: _Compare | None,
+    *,
+    is_alone: bool,
+) -> None:
+    """Verify the br log backups `names` in the repository, and record their results.
+
+    `compare`, if set, compares a log backup with later backups or stores. An error ends the run
+    only if there is nothing else to verify (`is_alone`).
+    """
+
+    def check(name: str, listener: Listener) -> Verification:
+        found = verifier.verify(name, listener)
+        return found if compare is None else compare(found, _spec_within(spec, name))
+
+    for name in names:
+        found = run.attempt(verifier, name, check, is_alone=is_alone)
+        verifier.record(found, _spec_within(spec, name))
+        run.load_table_names(found, spec)
+        run.add(with_place(found, verifier.workers.hosts))
+
+
+def comparer(
+    run: Run,
+    verifier: Verifier,
+    spec: StorageSpec,
+    names: list[str] | None,
+    against: Against | None,
+) -> _Compare:
+    """Return a function that compares a log backup with the backups `names` and the stores."""
+    replicas = next((each.replicas for each in reversed(run.found) if each.replicas), None)
+    options, keys = run.options, run.options.log_backup.keys()
+    means = run.cipher, keys, options.backups.store_id, options.access.work_dir
+
+    def compare(found: Verification, log_spec: StorageSpec) -> Verification:
+        request = LogRequest(spec, log_spec, *means, run.listener, notify_or_doubt)
+        with naming_region_map(run.stores.region_map):
+            return _with_comparisons(found, request, verifier.workers, names, against, replicas)
+
+    return compare
+
+
+def _spec_within(repository: StorageSpec, name: str) -> StorageSpec:
     """Return the location of the directory `name` in a repository."""
     if repository.scheme == "local":
         return replace(repository, path=str(Path(repository.path) / name))
     return replace(repository, prefix=f"{repository.prefix}/{name}".lstrip("/"))
 
 
-def with_comparisons(
+def _with_comparisons(
     found: Verification,
     request: LogRequest,
     workers: VerifyWorkers,
