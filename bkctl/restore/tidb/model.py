@@ -180,7 +180,8 @@ class TablesResult(Struct, frozen=True):
     def needs_attention(self) -> bool:
         """Whether the user has to repair or restore something, in the cluster or downstream."""
         is_partial = bool(self.left_out or self.problems) or self.plan.is_inexact
-        return is_partial or self.bypasses_subscriber or any(each.rows for each in self.orphans)
+        may_have_orphans = any(each.rows != 0 for each in self.orphans)
+        return is_partial or self.bypasses_subscriber or may_have_orphans
 
     @property
     def is_different(self) -> bool:

@@ -132,9 +132,16 @@ def test_a_count_that_fails_is_reported_with_its_query(site):
         return site.tidb.answer(statement)
 
     site.sql.answer = answer
-    done = site.restore("orders")
+    done = site.restore("orders", code=8)
     assert done.document["orphans"][0]["rows"] is None
     assert "were not counted" in done.stderr
+
+
+def test_a_count_that_has_no_time_needs_attention(site, monkeypatch):
+    site.restore("customer")
+    monkeypatch.setattr("bkctl.restore.tidb.run.OPTIONAL_STEP_SECONDS", 0.0)
+    (found,) = site.restore("orders", code=8).document["orphans"]
+    assert (found["rows"], found["obstacle"]) == (None, "it would have delayed the restore")
 
 
 @pytest.mark.parametrize(("restored", "is_raised"), [("customer", True), ("customer_old", False)])
