@@ -12,10 +12,9 @@ checkpoint nor the memory grows. Source: br/pkg/restore/snap_client/pitr_collect
 from __future__ import annotations
 
 import hashlib
-import os
-import shutil
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
+from contextlib import ExitStack
+from functools import lru_cache, partial
 from itertools import batched
 from pathlib import Path
 from uuid import UUID
@@ -27,11 +26,16 @@ from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs, RewrittenTableID
 from bkctl.mvcc.format.keys import split_versioned
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
+from bkctl.repository.read.file_batches import Records, decode_pairs
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, RecordFile, write_records
 from bkctl.restore.into_log.migrations import name_restore, open_log
 from bkctl.restore.into_log.task_storage import RESTORES_FOLDER
+from bkctl.sst.read.reader import SstReader
+from bkctl.sst.read.record_batches import record_columns
 from bkctl.storage.base import NotFoundError, Storage, map_concurrently
 from bkctl.storage.spec import StorageSpec
+from bkctl.verify.files.file import DEFAULT, WRITE
 
 _LISTS_AT_A_TIME = 256
 _opened = lru_cache(maxsize=1)(open_log)
@@ -43,18 +47,31 @@ class RangeCopy(Struct, frozen=True):
     spec: StorageSpec
     stem: str
 
-    def add(self, files: Sequence[RecordFile], ts: int) -> list[File]:
-        """Copy files with records committed at `ts` into the log, and return their entries."""
-        # A range that is loaded again must not replace the files that its list names.
-        entries = [_entry(each, f"{self.stem}_{ts}_{each.path.name}", ts) for each in files]
-        for file, entry in zip(files, entries, strict=True):
-            second = file.path.with_suffix(".copy")
-            with temp_file_errors(second.parent):
-                try:
-                    os.link(file.path, second)
-                except OSError:
-                    shutil.copyfile(file.path, second)
-            _opened(self.spec).save_file(entry.name, second)
+    def load(self, loader: Loader, files: Sequence[RecordFile]) -> list[File]:
+        """Ingest one batch of `files`, copy its pairs into the log, and return their entries.
+
+        The copies get a commit timestamp from after the ingestion, so a base backup either has the
+        pairs or is older than that. In a table with compacted changes, br skips the records that
+        are older than its base. Other table IDs would prevent that too, but br refuses such files
+        beside a compaction. Source: `rewriteRulesFor` and `GroupOverlappedBackupFileSetsIter`.
+        """
+        entries = []
+        with ExitStack() as stack:
+            # The loader deletes the files.
+            ssts = {e.family: SstReader(stack.enter_context(e.open()), e.path.name) for e in files}
+            loader.load_all(files)
+            ts = loader.stores.pd.tso()
+
+            def read(family: str, first: bytes | None = None) -> Records:
+                return record_columns(ssts[family], first)
+
+            pairs = decode_pairs(read(WRITE), b"", partial(read, DEFAULT))
+            folder = stack.enter_context(PrivateFolder("bkctl-copy-", files[0].path.parent))
+            for copies in write_records(pairs, ts, folder, 2 * PIECE_BYTES, sums=True):
+                for file in copies:
+                    # A range that is loaded again must not replace the files that its list names.
+                    entries.append(_entry(file, f"{self.stem}_{ts}_{file.path.name}", ts))
+                    _opened(self.spec).save_file(entries[-1].name, file.path)
         return entries
 
     def finish(self, entries: Sequence[File]) -> None:

@@ -11,11 +11,14 @@ from bkctl.clients.etcd.log_task import TaskInfo
 from bkctl.codec.proto.backup_pb2 import BackupMeta
 from bkctl.codec.proto.log_task_pb2 import StreamBackupTaskInfo
 from bkctl.errors import ClusterError, StorageError
-from bkctl.mvcc.format.keys import MAX_TS
+from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.pitr.log.backup import open_log
+from bkctl.restore.cluster.ingest import Loader
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
 from bkctl.restore.into_log import migrations
 from bkctl.restore.into_log.task_storage import TaskStorageFinder
 from bkctl.restore.tidb.loading import log_copies
+from bkctl.sst.read.reader import SstReader
 from bkctl.storage.br_folder import BrFolder
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.url import open_backend, parse_storage
@@ -58,6 +61,24 @@ def test_the_log_gets_the_files_before_the_table_gets_its_name(site, log):
     assert len(new) == len(seen[0].files) + 2
     modes = {stat.S_IMODE(each.stat().st_mode) for file in new for each in (file, file.parent)}
     assert modes == {0o644, 0o777}
+
+
+def test_a_base_backup_that_lacks_a_file_is_older_than_its_copy(site, log, monkeypatch):
+    load_all, bases = Loader.load_all, []
+
+    def back_up_first(loader, files):
+        bases.extend([loader.stores.pd.tso()] * len(files))
+        load_all(loader, files)
+
+    monkeypatch.setattr(Loader, "load_all", back_up_first)
+    log.assert_has_orders(site.restore())
+    (record,) = log.records()
+    copies = sorted(record.files, key=lambda each: each.end_version)
+    for base_ts, copy in zip(bases, copies, strict=True):
+        with RecordFile(log.folder / copy.name, copy.cf).open() as file:
+            times = {split_versioned(key)[1] for key, _ in SstReader(file, "copy").entries(None)}
+        assert times == {copy.end_version}
+        assert copy.end_version > base_ts
 
 
 def _unshared(log, monkeypatch):

@@ -95,9 +95,10 @@ def _write(host: HostContext, job: Slice, batches: Iterable[PairBatch]) -> None:
     # The commit timestamp is taken late, because a backup of the target cluster between that
     # timestamp and the ingestion would miss the records.
     ts, copy, entries = loader.stores.pd.tso(), job.copy, []
-    for files in write_records(batches, ts, host.folder, cipher=loader.cipher, sums=bool(copy)):
-        if copy is not None:
-            entries += copy.add(files, ts)
-        loader.load_all(files)
+    for files in write_records(batches, ts, host.folder, cipher=loader.cipher):
+        if copy is None:
+            loader.load_all(files)
+        else:
+            entries += copy.load(loader, files)
     if copy is not None:
         copy.finish(entries)
