@@ -64,6 +64,8 @@ def backups(release, tmp_path_factory):
     home = tmp_path_factory.mktemp("source")
     with Cluster(home, release, Settings()) as source:
         source.start()
+        # Only a logged index entry proves that the task has no filter.
+        br(source, "log", "start", "--task-name", "test", "-s", home / "log")
         with source.sql() as sql:
             for name in TABLES:
                 sql.run(f"CREATE DATABASE IF NOT EXISTS {name.partition('.')[0]}")
@@ -73,7 +75,6 @@ def backups(release, tmp_path_factory):
             sql.run("CREATE USER app IDENTIFIED BY 'secret'")
             sql.run("GRANT ALL ON shop.* TO app")
             sql.run("GRANT ALL ON crm.people TO app")
-        br(source, "log", "start", "--task-name", "test", "-s", home / "log")
         stores = *source.db_options, "--pd", source.pd
         bkctl("backup", *stores, "--storage", home / "whole", "--name", "nightly-42")
         bkctl("backup", *stores, "--storage", home / "shop", "--filter", "shop.*")
