@@ -43,7 +43,7 @@ def wait_for_log(
         return
     with open_storage(options.spec()) as storage:
         found = open_log(storage)
-        if _reaches(found, ts) or found.range.lacks_checkpoint:
+        if _reaches(found, ts) or (found.range.lacks_checkpoint and not found.range.is_new(time())):
             return
         if state := _idle_state(found, pd, tls):
             raise _refusal(found, ts, parameter, f"Its task is {state}, so it does not advance")
@@ -73,7 +73,9 @@ def _seconds(ts: int) -> float:
 
 
 def _reaches(found: LogBackup, ts: int) -> bool:
-    return fit_end(ts, found.range.end_ts) <= found.range.end_ts
+    """Return whether the checkpoint is at `ts`. A task writes its first one after a flush."""
+    end_ts = found.range.end_ts
+    return fit_end(ts, end_ts) <= end_ts and not found.range.lacks_checkpoint
 
 
 def _seconds_left(found: LogBackup, started_at: float) -> float:

@@ -12,6 +12,7 @@ A log backup is not part of any backup chain: `br restore point` applies it to a
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable
 
 from msgspec import Struct
@@ -109,6 +110,8 @@ def read_log_range(
     if not any(checkpoints.values()) and list_log_folders(storage, backup_dir, LOG_DATA_FOLDER):
         if (end_ts := end_of_files()) > start_ts:
             return LogRange(start_ts, end_ts, start_ts > task_start_ts, lacks_checkpoint=True)
+        if (empty := LogRange(start_ts, start_ts, start_ts > task_start_ts)).is_new(time.time()):
+            return empty
         raise CorruptionError(
             f"{backup_dir.where}: {CHECKPOINT_FOLDER} {NO_CHECKPOINT}, so the log backup is not "
             "known to be complete up to any time",

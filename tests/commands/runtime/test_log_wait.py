@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import uuid
 from types import SimpleNamespace
 
 import pytest
@@ -36,6 +38,7 @@ def site(tmp_path, monkeypatch):
             scene.write(PLAIN, 3, WANTED - 5)
             scene.log.finish(WANTED + 1)
 
+    site.scene = scene
     monkeypatch.setattr(log_wait, "time", lambda: site.now)
     monkeypatch.setattr(log_wait, "sleep", sleep)
     return site
@@ -51,6 +54,16 @@ def test_the_next_flush_is_awaited(site, words):
     assert (done.code, done.stdout) == (again.code, again.stdout)
     assert done.code in (0, 8), done.stderr
     assert "waiting" not in again.stderr
+
+
+def test_the_first_checkpoint_is_awaited_after_the_first_flush(site):
+    folder, site.flushes_at = site.scene.log.folder, 40
+    shutil.rmtree(folder / "v1/global_checkpoint")
+    (meta,) = folder.glob("v1/backupmeta/*")
+    meta.rename(meta.with_stem(f"{WANTED}-{uuid.UUID(int=1)}"))
+    done = bkctl(*GET, WANTED, *site.source)
+    assert (site.now, "has no checkpoint" in done.stderr) == (42, False)
+    assert done.code in (0, 8), done.stderr
 
 
 @pytest.mark.parametrize(("now", "ends_at"), [(300, 312), (315, 315)])

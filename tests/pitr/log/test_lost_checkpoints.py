@@ -82,3 +82,18 @@ def test_status_asks_for_a_backup_only_if_a_new_log_needs_one(
     done = bkctl("status", "--storage", tmp_path / "repo", "--log", log.folder)
     assert (done.code, told in done.stderr, bool(done.stderr)) == (code, True, bool(told))
     assert ("take a backup now" in done.stderr.lower()) == (told == "take a backup now")
+
+
+@pytest.mark.parametrize("has_metadata", [False, True])
+@pytest.mark.parametrize(("age", "code"), [(200, 0), (1200, 5)])
+def test_the_first_flush_of_a_new_log_is_no_corruption(tmp_path, has_metadata, age, code):
+    start_ts = compose(int(time.time() - age) * 1000)
+    Scene(tmp_path).backup("first", start_ts + 1, {PLAIN: {1: 2}})
+    log = LogWriter(tmp_path / "new", start_ts)
+    log.put(row_key(PLAIN, 3), b"value", start_ts + 1, start_ts + 2)
+    shutil.rmtree(log.finish(start_ts + 3) / "v1/global_checkpoint")
+    if not has_metadata:
+        shutil.rmtree(log.folder / "v1/backupmeta")
+    for command in ("verify", "status"):
+        done = bkctl(command, "--storage", tmp_path / "repo", "--log", log.folder)
+        assert done.code == code, done.stdout + done.stderr
