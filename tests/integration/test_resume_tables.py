@@ -108,7 +108,7 @@ def test_a_restore_is_resumed_after_each_statement(cluster, monkeypatch):
         except ClusterError as e:
             assert str(e) == "interrupted"  # noqa: PT017 - the last run succeeds
     print(*sorted(seen), sep="\n")
-    assert not [each for each in warnings if "loaded again" in each]
+    assert not [each for each in warnings if "loaded again" in str(each)]
     assert any("RENAME INDEX" in each for each in seen)
     assert [replace(each, new_name="") for each in result.tables] == [
         replace(each, new_name="") for each in expected.tables
@@ -142,6 +142,6 @@ def test_a_changed_temporary_table_is_loaded_again(cluster, monkeypatch, change)
         (temporary,) = sql.table_names("changed")
         sql.run(change.format(f"changed.{temporary}"))
         restore_tables(resumed(request), warnings.append)
-        assert _CHANGES[change] in warnings[0]
+        assert _CHANGES[change] in str(warnings[0])
         truth = sql.truth()
         sql.assert_restored(type(truth)(truth.ts, {"parted": truth.tables["parted"]}), "changed")
