@@ -121,6 +121,6 @@ def test_recipe_reaches_both_servers(release, tmp_path):
         with Session(ports[0]) as sql:
             point = "'tikv_gc_safe_point', '20200101-00:00:00.000 +0000', ''"
             sql.run(f"INSERT IGNORE INTO mysql.tidb VALUES ({point})")
-        assert ask(ports[1], "SELECT 1 FROM mysql.tidb", "bob", "two") is None
+        assert ask(ports[1], "SELECT variable_value FROM mysql.tidb", "bob", "two") is None
         [(_, shown)] = ask(ports[1], _SAFE_POINT, "bob", "two")
         assert parse_time(shown)
