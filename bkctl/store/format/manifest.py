@@ -171,6 +171,18 @@ class TrackedLog(Struct, frozen=True):
     synced_size: int
 
 
+class Reservation(Struct, frozen=True):
+    """The `count` sequence numbers that an ingestion may have reserved, but gave to no file.
+
+    The RocksDB of TiKV 8.5.8 reserves one for each file, so that writes can go on meanwhile. The
+    MANIFEST tells only that they are not below `last_sequence`, and older than the WAL `next_file`.
+    """
+
+    count: int
+    last_sequence: int
+    next_file: int
+
+
 class ColumnFamily(Struct, frozen=True):
     """A RocksDB column family, as recorded in the MANIFEST.
 
@@ -197,6 +209,7 @@ class ManifestState(Struct, frozen=True):
     - `family_logs`: the ID, name and oldest needed WAL file of each column family.
     - `edits`: the history of version edits, from which an incremental backup detects changes.
     - `next_file`: a number above that of every file that the database has ever had.
+    - `reservations`: the sequence numbers that ingestions may have left unused.
     """
 
     live_files: tuple[LiveFile, ...]
@@ -210,6 +223,7 @@ class ManifestState(Struct, frozen=True):
     family_logs: tuple[ColumnFamily, ...] = ()
     edits: Edits = field(default_factory=Edits)
     next_file: int = 0
+    reservations: tuple[Reservation, ...] = ()
 
 
 def read_manifest(
@@ -254,6 +268,7 @@ class VersionSet:
         self._group: list[VersionEdit] = []
         self._known: set[int] = set()
         self._ingested: set[int] = set()
+        self._reservations: list[Reservation] = []
         self._tracked: dict[int, int] = {}
         self._logs = HistoryBuilder()
         self._logs_deleted_before = 0
@@ -333,6 +348,11 @@ class VersionSet:
         self._note_numbers(edit)
         last_sequence = self.counters.get(LAST_SEQUENCE, 0)
         self._logs.add(numbers, last_sequence, is_in_file=edit.is_min_log_in_file)
+        if edit.moves_files and (
+            unused := len(edit.new_files) - len({*edit.single_sequences} - {0})
+        ):
+            place = numbers.get(LAST_SEQUENCE, 0), numbers.get(NEXT_FILE, 0)
+            self._reservations.append(Reservation(unused, *place))
 
     def _note_numbers(self, edit: VersionEdit) -> None:
         """Record a version edit's counters, tracked WAL sizes and ingested sequence numbers.
@@ -433,6 +453,7 @@ class VersionSet:
             ),
             edits=self._edits,
             next_file=max(self.counters.get(NEXT_FILE, 0), max(self._known, default=0) + 1),
+            reservations=tuple(self._reservations),
         )
 
 

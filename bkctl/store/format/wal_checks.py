@@ -174,22 +174,27 @@ def _check_continuity(last: _ReadLog | None, this: _ReadLog, state: ManifestStat
 def _may_be_ingested(missing: range, log: int, state: ManifestState) -> bool:
     """Return whether SST ingestion, rather than lost writes, can explain a gap in the WAL.
 
-    Each ingestion uses a sequence number that does not appear in the WAL. `missing` is the range
-    of absent sequence numbers, `log` is the number of the WAL file before the gap, and `state` is
-    the parsed MANIFEST.
+    An ingestion uses or reserves sequence numbers that do not appear in the WAL. `missing` is the
+    range of absent sequence numbers, `log` is the number of the WAL file before the gap, and
+    `state` is the parsed MANIFEST.
     """
     # The MANIFEST does not list ingested files that were compacted before it was created. An older
     # gap is therefore accepted if there are enough unexplained file numbers for one ingested file
     # per missing sequence number.
     history = state.log_history
     ingested = {number for number in state.ingested if number in missing}
-    if len(ingested) == len(missing):
+    reserved = sum(
+        each.count
+        for each in state.reservations
+        if each.next_file > log and each.last_sequence < missing.stop
+    )
+    if len(ingested) + reserved >= len(missing):
         return True
     recent = range(max(missing.start, history.start_sequence + 1), missing.stop)
-    if not all(number in ingested for number in recent):
+    if len(recent) - sum(number in recent for number in ingested) > reserved:
         return False
     known = sum(log < number < history.next_file for number in state.known_numbers)
-    return len(missing) - len(ingested) <= history.next_file - log - known
+    return len(missing) - len(ingested) - reserved <= history.next_file - log - known
 
 
 def _check_damage(

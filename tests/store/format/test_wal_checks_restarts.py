@@ -14,6 +14,7 @@ from rocksdict import (
     Rdict,
     SstFileWriter,
     WriteBatch,
+    WriteOptions,
 )
 
 from bkctl.codec.log import read_records, split_into_blocks, write_records
@@ -191,3 +192,39 @@ def test_older_rocksdb_may_delete_wal_files_that_an_idle_cf_names(tmp_path: Path
     manifest.write_bytes(b"".join(write_records(told)))
     assert read_manifest(manifest.read_bytes(), manifest).min_log_number == 4
     assert held(path) == pairs("default", b"za", b"zb", b"zc", b"zd")
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_explained"),
+    [
+        ("flush ingest skip", True),
+        ("ingest skip flush", True),
+        ("flush ingest skip ingest skip", True),
+        ("flush ingest skip skip", False),
+        ("ingest flush write flush skip", False),
+        ("flush skip write flush ingest", False),
+    ],
+)
+def test_an_ingestion_may_leave_its_reserved_sequence_number_unused(
+    tmp_path: Path, steps: str, is_explained: bool
+) -> None:
+    """A write without the WAL stands in for the reservation, which only TiKV's RocksDB makes."""
+    db, unlogged = opened(tmp_path / "store"), WriteOptions()
+    unlogged.disable_wal = True
+    put(db, "raft", b"holds all logs back")
+    put(db, "default", b"za")
+    for number, step in enumerate([*steps.split(), "write"]):
+        if step == "flush":
+            db.flush()
+        elif step == "ingest":
+            ingest(db, tmp_path, b"zz%d" % number)
+        elif step == "skip":
+            db.delete(b"zb", unlogged)
+        else:
+            put(db, "default", b"za")
+    path = killed(db, tmp_path / "store")
+    if is_explained:
+        assert pairs("default", b"za").items() <= held(path).items()
+    else:
+        with pytest.raises(CorruptionError, match=r"sequence numbers .* are missing"):
+            held(path)
