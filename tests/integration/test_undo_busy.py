@@ -59,7 +59,8 @@ def test_client_that_the_undo_waits_for_gets_all_other_locks(cluster, table, opt
         sql.run(f"SELECT * FROM {table} WHERE id = 2 FOR UPDATE")
         undo = "undo", "--pd", cluster.pd, "--txn", txn, "--tidb", cluster.tidb, "--apply"
         done = pool.submit(run_bkctl, *undo, *options)
-        waits = "SELECT 1 FROM information_schema.data_lock_waits"
+        holder = f"current_holding_trx_id = {sql.number('SELECT @@tidb_current_ts')}"
+        waits = f"SELECT 1 FROM information_schema.data_lock_waits WHERE {holder}"
         cluster.wait_for("the undo's wait", lambda: done.done() or observer.run(waits))
         assert not done.done(), done.result().stderr
         sql.run("UPDATE parent SET n = n + 1")
