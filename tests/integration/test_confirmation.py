@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
@@ -155,7 +156,9 @@ def test_an_import_that_ends_after_the_snapshots_raises_no_alarm(release, tmp_pa
             running.result()
             whole, part = (json.loads(each.result().stdout)["confirmation"] for each in runs)
     assert (whole["share"], whole["repaired"], "import" in part["reason"]) == (1, 1, True)
-    assert not any("warning" in each.result().stderr for each in runs)
+    # --part cannot scan again, so its backup stays unconfirmed.
+    warnings = [re.findall("warning: .*", each.result().stderr) for each in runs]
+    assert [["not fully compared" in line for line in each] for each in warnings] == [[], [True]]
 
 
 def commit(stores, key, value):
