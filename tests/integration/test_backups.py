@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from bkctl.codec.tso import IN_FLIGHT
 from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.maintenance import collect_garbage, compact
@@ -132,7 +133,9 @@ def test_incremental_backup_after_gc_removed_deletes(cluster, chain, tmp_path):
     assert back_up_and_check(cluster, chain)["base"]
 
     for pd in ((), ("--pd", cluster.pd)):
-        options = ("--storage", tmp_path, "--end-ts", too_old, *pd)
+        # Without PD, several running stores refuse a recent time for another reason.
+        end_ts = too_old - IN_FLIGHT * (not pd and len(cluster.stores) > 1)
+        options = ("--storage", tmp_path, "--end-ts", end_ts, *pd)
         refused = run_bkctl("backup", *cluster.db_options, *options, exit_code=2)
         assert "safe point" in refused.stderr
     assert not any(tmp_path.rglob("backupmeta"))
