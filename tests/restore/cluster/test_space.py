@@ -68,6 +68,16 @@ def test_writes_count_before_pd_reports_them(tmp_path, available, monkeypatch):
             space.take(b"b", 3 << 30)
 
 
+def test_a_nearly_full_store_may_not_have_reported_the_run_before(tmp_path, available, monkeypatch):
+    available[1] = lambda: 56 << 30
+    with Cluster(tmp_path, stores=1) as cluster, PdClient(cluster.pd_address) as pd:
+        monkeypatch.setattr(pd, "wait", lambda seconds: available.update({1: lambda: 53 << 30}))
+        space = Space(ClusterRequest(None, cluster.pd_address), StoreClient(pd), is_in_use=True)
+        space.check(1 << 30, lambda: 1 << 30, pytest.fail)
+        with pytest.raises(ClusterError, match=r"53\.0 GiB available"):
+            space.take(b"a", 1 << 30)
+
+
 def test_little_data_fits_close_to_the_reserve(archive, tmp_path, available):
     available[1] = lambda: 51 << 30
     with Cluster(tmp_path, stores=1) as cluster:

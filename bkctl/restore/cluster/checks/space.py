@@ -22,6 +22,7 @@ from bkctl.codec.text.size import format_size
 from bkctl.errors import ClusterError, UsageError
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.process.deadline import RetryCause
+from bkctl.process.phases import phase
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.storage.base import read_many
 from bkctl.verdict.notice import Notify
@@ -33,7 +34,10 @@ _DEFAULT_RESERVE, _RESERVED_SHARE = 5 << 30, 0.05
 # nearly full already, half of its room is enough, or as much as the restore writes.
 _MARGIN = 0.02
 _POLL_SECONDS = 1.0
-_SETTLE_SECONDS = 30.0
+# TiKV 8.5.8 measures its disk once a minute, and sends a heartbeat every ten seconds.
+_SETTLE_SECONDS = 75.0
+# In that time, a script's loop may have finished this many runs like this one, up to these bytes.
+_EARLIER_RUNS, _EARLIER_BYTES = 25, 8 << 30
 _REMEDY = "Add stores or disk space, or select less data"
 
 
@@ -82,6 +86,7 @@ class Space:
                 "their disks during the restore"
             )
             return SpaceEstimate(size, None, 1)
+        self._count(self._stores, min(size * _EARLIER_RUNS, _EARLIER_BYTES))
         # After its own start, PD calls all stores down.
         ids = [id for id, each in self._stores.items() if not each.is_leaving] or [*self._stores]
         rooms, replicas = [*map(self._room, ids)], min(len(ids), replicas)
@@ -111,7 +116,8 @@ class Space:
         if time.monotonic() - self._read_at >= _POLL_SECONDS:
             self._read()
         if any(size <= self._room(each) < self._unreported[each] + size for each in ids):
-            self._client.pd.wait(_SETTLE_SECONDS)
+            with phase("waiting for the stores to report their free space"):
+                self._client.pd.wait(_SETTLE_SECONDS)
             self._recent.clear()
             self._unreported.clear()
             self._read()
@@ -121,6 +127,9 @@ class Space:
                 f"{self._describe(full[0])}",
                 remedy=_REMEDY,
             )
+        self._count(ids, size)
+
+    def _count(self, ids: Iterable[int], size: int) -> None:
         self._recent.append((time.monotonic(), Counter(dict.fromkeys(ids, size))))
         self._unreported += self._recent[-1][1]
 
