@@ -276,12 +276,12 @@ class BkctlGroup(TyperGroup):
         naming.use(None)
         redaction.use(False)
 
-        def describe(error: BkctlError) -> str:
-            message = with_remedy(error, ctx.invoked_subcommand, ctx.meta.get(PARAMS, {}))
+        def describe(error: BkctlError) -> list[str]:
+            message, *steps = with_remedy(error, ctx.invoked_subcommand, ctx.meta.get(PARAMS, {}))
             if error.advice or not isinstance(error, UsageError):
-                return message
+                return [message, *steps]
             missing = error.name if isinstance(error, MissingInputError) else ""
-            return with_br_hint(message, ctx.meta[_WORDS], missing=missing)
+            return [with_br_hint(message, ctx.meta[_WORDS], missing=missing), *steps]
 
         with private_files(), error_boundary(describe, ctx.meta[_WORDS]), _reporting_refusal(ctx):
             return super().invoke(ctx)
@@ -454,14 +454,15 @@ def _peek_option(args: list[str], option: str, variable: str) -> str:
 
 @contextlib.contextmanager
 def error_boundary(
-    describe: Callable[[BkctlError], str] = str, words: Sequence[str] = ()
+    describe: Callable[[BkctlError], list[str]] = lambda error: [str(error)],
+    words: Sequence[str] = (),
 ) -> Iterator[None]:
     """Report an expected error in the block as one line on stderr, and exit with its exit code.
 
     Expected errors are BkctlError, usage errors, OSError, interrupts and exhausted memory or
     threads. They are converted to `typer.Exit`; a closed pipe exits without a message. Any other
     exception is a bug, and propagates; for one in a worker, that worker's traceback is logged.
-    `describe` returns the message of a BkctlError, and `words` are the command line.
+    `describe` returns a BkctlError's message and advised commands. `words` are the command line.
     """
     try:
         with _signals_unwind():
@@ -474,8 +475,8 @@ def error_boundary(
             if (unwritten := streams.error_of(sys.stdout)) is not None:
                 raise unwritten
     except BkctlError as e:
-        message = describe(e)
-        _log_error(e, message if e.kind == "other" else f"{e.kind}: {message}", e.kind)
+        message, *steps = describe(e)
+        _log_error(e, message if e.kind == "other" else f"{e.kind}: {message}", e.kind, steps)
         raise typer.Exit(exit_code_of(e)) from None
     except BrokenPipeError as e:
         if e is not streams.error_of(sys.stdout):
@@ -533,8 +534,13 @@ def _open_missing_streams() -> None:
     sys.stderr = sys.stderr or open(os.devnull, "w")  # noqa: SIM115
 
 
-def _log_error(error: BaseException, message: str, kind: str = "other") -> None:
-    log.error("error", message, kind=kind, exit_code=exit_code_of(error))
+def _log_error(
+    error: BaseException, message: str, kind: str = "other", steps: Sequence[str] = ()
+) -> None:
+    advice = {"advice": steps} if steps else {}
+    log.error("error", message, kind=kind, exit_code=exit_code_of(error), **advice)
+    for step in () if log.is_json() else steps:
+        log.error("error", step)
 
 
 def _log_bug(bug: WorkerBugError) -> None:

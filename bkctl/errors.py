@@ -22,7 +22,7 @@ BACKUP_ARGUMENT = "[NAME]"
 
 
 class Advice(NamedTuple):
-    """A command for the user to run, which the command line prints as "`purpose`, run: ...".
+    """A command for the user to run, which gets its own line: "`purpose`, run: ...".
 
     It is the running command, or the other `command`, with those options that the user has typed
     and that it accepts. `values` changes them, by parameter name: a list is added to the typed
@@ -32,6 +32,8 @@ class Advice(NamedTuple):
     purpose: str
     values: Mapping[str, object]
     command: str | None = None
+    destroys: str = ""
+    """The live data that it removes or overwrites, as a noun phrase. Such a command comes last."""
 
 
 class BkctlError(Exception):
@@ -46,6 +48,8 @@ class BkctlError(Exception):
     """The user key that the error concerns, if it affects only the records of one key."""
     advice: tuple[Advice, ...] = ()
     """The commands that get further. An error that is raised `from` this one inherits them."""
+    steps: tuple[str, ...] = ()
+    """A line with the complete command for each `advice`, once the error has left the command."""
 
     def __init__(self, problem: str = "", *, remedy: str = "") -> None:
         separator = ". " if remedy[:1].isupper() else "; "

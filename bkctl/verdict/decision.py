@@ -23,7 +23,7 @@ from bkctl.verdict.kinds import Flag, Level, Overrule, WayOut
 from bkctl.verdict.notice import Message, Notice, level_of
 
 _NO_QUORUM, _PARTIAL = 7, 8
-_OVERWRITING = "To continue anyway, although that can overwrite or delete correct live rows"
+_AT_RISK = "any correct live rows that this data lacks or contradicts"
 _DOUBTFUL = frozenset({Level.LEFT_OUT, Level.SUSPECTED, Level.WRONG, Level.FORGED})
 
 
@@ -108,7 +108,7 @@ class Verdict:
         if first.level is not Level.UNREADABLE:
             again = way_out(*dict.fromkeys(each.kind.value.way_out for each in refused))
             is_harmless = self.use is not Use.OVERWRITE
-            advice.append(again if is_harmless else again._replace(purpose=_OVERWRITING))
+            advice.append(again if is_harmless else again._replace(destroys=_AT_RISK))
         raise refusal.advising(*filter(None, advice))
 
     def admit(self, notices: Iterable[Notice], keys: KeySet = ALL_KEYS) -> None:

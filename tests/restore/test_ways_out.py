@@ -35,7 +35,7 @@ def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def followed(refused: Outcome, place: int = -1) -> Outcome:
     """Run one of the commands that a refusal has printed."""
-    commands = refused.stderr.splitlines()[-1].split(" ; ")
+    commands = [line for line in refused.stderr.splitlines() if "run: bkctl " in line]
     words = shlex.split(commands[place].rpartition("run: bkctl ")[2])
     return bkctl(*words, env={"BKCTL_TIDB_PASSWORD": "secret"})
 

@@ -149,7 +149,7 @@ def test_a_merge_of_a_refused_chain_stays_refused(site):
         shutil.move(host.repo / name, site.repo)
     refused = site.run("merge", "planted", "--wait-others", "1m", *KEY)
     assert (refused.code, KEY[3] in refused.stderr) == (5, False)
-    assert "Add your --crypter.key to the following. To continue" in refused.stderr
+    assert "Add your --crypter.key to the following\nbkctl: To continue" in refused.stderr
     line = "merge", "planted", "--name", "merged", "--overrule", "findings", *KEY
     assert site.run(*line).code == 8
     assert (site.scan("merged").code, site.restore("merged").code) == (8, 5)

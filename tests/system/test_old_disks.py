@@ -123,7 +123,7 @@ def test_rival_histories_are_refused_with_a_command_for_each(how):
     done = bkctl(*how.split(), "--db", "tikv*", "--storage", "repo", *QUICK)
     assert done.code == 2
     assert not list(Path().glob("repo/*/backupmeta"))
-    commands = re.search(r"run: bkctl (.*) ; for the second, run: bkctl (.*)", done.stderr).groups()
+    commands = re.findall(r"^bkctl: For the .*, run: bkctl (.*)", done.stderr, re.MULTILINE)
     for command, pairs in zip(commands, (CURRENT, OLD), strict=True):
         shutil.rmtree("repo", ignore_errors=True)
         assert bkctl(*shlex.split(command)).code == 0

@@ -18,18 +18,22 @@ from bkctl.ui.terminal.shell import shell_command
 
 @contextmanager
 def naming_commands(ctx: Any) -> Iterator[None]:
-    """Append the advised commands to the message of an error of the command `ctx`."""
+    """Set the `steps` of an error of the command `ctx`, with the destructive ones last."""
     try:
         yield
     except BkctlError as e:
-        commands = [(each, advised_command(ctx, each)) for each in advice_of(e)]
+        ordered = sorted(advice_of(e), key=lambda each: bool(each.destroys))
+        commands = [(each, advised_command(ctx, each)) for each in ordered]
         e.advice = tuple(each for each, command in commands if command)
-        if steps := [f"{each.purpose}, run: {command}" for each, command in commands if command]:
-            secrets = ", ".join(_options_with_secrets(ctx))
-            note = secrets and f"Add your {secrets} to the following. "
-            # A full stop would become part of the command.
-            e.args = (f"{str(e).rstrip('.')}. {note}{' ; '.join(steps)}",)
+        e.steps = tuple(_step(each, command) for each, command in commands if command)
+        if e.steps and (secrets := ", ".join(_options_with_secrets(ctx))):
+            e.args = (f"{str(e).rstrip('.')}. Add your {secrets} to the following",)
         raise
+
+
+def _step(advice: Advice, command: str) -> str:
+    loss = advice.destroys and f", which destroys {advice.destroys}"
+    return f"{advice.purpose}{loss}, run: {command}"
 
 
 def _options_with_secrets(ctx: Any) -> Iterator[str]:

@@ -109,7 +109,7 @@ def _outcome(command: str, error: BaseException | None, seconds: float) -> Comma
     errors = recorded.errors
     if error is not None and not isinstance(error, typer.Exit):
         own = as_bkctl_error(error)
-        errors = (Failure(own.kind, str(own)), *errors)
+        errors = (Failure(own.kind, "\n".join((str(own), *own.steps))), *errors)
     status = _STATUSES.get(code, "cancelled" if code > 128 else "failed")
     return replace(recorded, command=command, status=status, errors=errors, seconds=seconds)
 

@@ -34,17 +34,16 @@ PARAMS = "bkctl.params"
 """The key in Typer's `Context.meta` of the running command's option values."""
 
 
-def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> str:
-    """Return the message of `error`, with general advice appended if it has none.
+def with_remedy(error: BkctlError, command: str, params: Mapping[str, object]) -> list[str]:
+    """Return the message of `error` and a line for each command, or else with general advice.
 
     The advice depends on the failed `command` and its parsed options, `params`.
     """
-    remedy = doctor_advice(params) if _is_about_a_store(error, command, params) else ""
-    if error.advice:  # A full stop would become part of the last command.
-        return " ; ".join(filter(None, (str(error), remedy)))
-    if not (remedy or error.remedy):
-        remedy = _general_remedy(error, command, params)
-    return f"{str(error).rstrip('.')}. {remedy}" if remedy else str(error)
+    steps = list(error.steps)
+    if _is_about_a_store(error, command, params):
+        steps.insert(sum(not each.destroys for each in error.advice), doctor_advice(params))
+    remedy = "" if steps or error.remedy else _general_remedy(error, command, params)
+    return [f"{str(error).rstrip('.')}. {remedy}" if remedy else str(error), *steps]
 
 
 def _is_about_a_store(error: BkctlError, command: str, params: Mapping[str, object]) -> bool:

@@ -20,7 +20,7 @@ def advising_groups(ctx: Any) -> Iterator[None]:
         stores = {path for group in e.paths for path in group}
         first, second = (values_for_stores(ctx, group, stores) for group in e.paths)
         if first and second:
-            e.advising(Advice("For the first group", first), Advice("for the second", second))
+            e.advising(Advice("For the first group", first), Advice("For the second", second))
         raise
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -43,7 +42,8 @@ def test_the_class_and_the_input_select_the_remedy(
     error: BkctlError, command: str, options: str, remedy: str
 ) -> None:
     params = dict.fromkeys(options.split(), "given")
-    assert remedies.with_remedy(error, command, params) == f"{error}. {remedy}"
+    lines = [str(error), remedy] if DOCTOR in remedy else [f"{error}. {remedy}"]
+    assert remedies.with_remedy(error, command, params) == lines
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_the_class_and_the_input_select_the_remedy(
     ],
 )
 def test_a_specific_remedy_gets_no_second_one(error: BkctlError) -> None:
-    assert remedies.with_remedy(error, "restore", {"skip_damaged": False}) == str(error)
+    assert remedies.with_remedy(error, "restore", {"skip_damaged": False}) == [str(error)]
 
 
 def test_a_command_is_not_advised_an_option_that_it_lacks(tmp_path: Path) -> None:
@@ -64,13 +64,13 @@ def test_a_command_is_not_advised_an_option_that_it_lacks(tmp_path: Path) -> Non
     done = bkctl("regions", "--db", tmp_path)
     assert done.code == 1
     assert "--skip-damaged" not in done.stderr
-    assert done.stderr.endswith(f". {DOCTOR} --db {tmp_path}\n")
+    assert done.stderr.endswith(f"\nbkctl: {DOCTOR} --db {tmp_path}\n")
 
 
 def test_a_command_that_has_the_advised_option_adds_only_the_doctor(tmp_path: Path) -> None:
     (tmp_path / "CURRENT").write_text("nonsense\n")
     done = bkctl("backup", "--db", tmp_path, "--storage", "noop://")
     assert done.code == 1
-    _, again, doctor = re.split("MANIFEST, run: | ; ", done.stderr)
+    _, again, doctor = done.stderr.splitlines()
     assert {"--skip-damaged", str(tmp_path), "noop://"} < set(again.split())
-    assert doctor == f"{DOCTOR} --db {tmp_path}\n"
+    assert doctor == f"bkctl: {DOCTOR} --db {tmp_path}"

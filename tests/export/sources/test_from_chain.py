@@ -70,7 +70,7 @@ def test_rows_missing_from_a_backup_are_reported_per_table(shop: Shop, tmp_path:
     at = "--storage", tmp_path / "r"
     refused = export(tmp_path / "out", *at, code=2)
     assert "table shop.orders: keys [" in refused.stderr
-    assert "(and 4 more). To get the readable data, run: bkctl export" in refused.stderr
+    assert "(and 4 more)\nbkctl: To get the readable data, run: bkctl export" in refused.stderr
     done = export(tmp_path / "out", *at, "--allow-gaps", code=8)
     assert "warning: table shop.came: none of its rows are in backup part\n" in done.stderr
     rows = [row for row in shop.tables(shop.second)["shop", "orders"] if int(row[0] or 0) < 100]

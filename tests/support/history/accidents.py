@@ -57,5 +57,5 @@ def accident(path: Path, *, has_gap: bool = False, second_rows: bytes | None = N
 
 def follow(refused: Outcome, *more: object) -> Outcome:
     """Run the first command that a refusal has printed."""
-    command = refused.stderr.partition(", run: bkctl ")[2].splitlines()[0].partition(" ; ")[0]
+    command = refused.stderr.partition(", run: bkctl ")[2].splitlines()[0]
     return bkctl(*shlex.split(command), *more)
