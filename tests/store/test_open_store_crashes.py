@@ -43,7 +43,7 @@ def test_opening_the_store_is_an_error_that_names_the_file(store: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["ranges", "backup", "verify"])
-def test_commands_report_the_crash_in_one_line(store: Path, tmp_path: Path, command: str) -> None:
+def test_commands_report_the_crash_without_a_traceback(store: Path, tmp_path: Path, command: str) -> None:
     repository = tmp_path / "repo"
     of_store = ("--db", store, "--region-map", "none", "--raw")
     to = ("--storage", repository, "--progress", "none")
@@ -57,6 +57,6 @@ def test_commands_report_the_crash_in_one_line(store: Path, tmp_path: Path, comm
     ended = bkctl(command, *arguments[command])
     assert ended.code == 1
     assert ended.stderr.startswith(f"bkctl: corruption: {path}: ")
-    assert ended.stderr.count("\n") == 1
+    assert ended.stderr.count("\n") == 2  # The second line advises the doctor.
     assert "SIGSEGV" in ended.stderr
     assert [found.name for found in repository.iterdir()] == ["before"]

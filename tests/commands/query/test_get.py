@@ -112,7 +112,7 @@ def test_corruption_has_its_own_exit_code(own_chain: Path, rows: dict[str, Rows]
     outcome = bkctl("get", min(rows["full"]).hex(), "full", "--storage", own_chain)
     assert (outcome.code, outcome.stdout) == (5, "")
     assert outcome.stderr.startswith("bkctl: corruption: ")
-    assert len(outcome.stderr.splitlines()) == 1
+    assert len(outcome.stderr.splitlines()) == 2  # The second line advises --skip-damaged.
 
 
 @pytest.mark.parametrize(
