@@ -336,7 +336,6 @@ class GapFinder:
             self._signs[after_ts] = SignFinder(
                 replace(self._log, start_ts=after_ts),
                 lambda: settings_ids(self._base.tables(_SYSTEM)),
-                self._was_outage,
             )
         return self._signs[after_ts]
 
@@ -346,27 +345,6 @@ class GapFinder:
         sequences = base.report.store_sequences if base.report else ()
         stores = BaseStores(base.backup_dir, base.meta.end_version, sequences)
         return missing_store(self._log.log, stores)
-
-    def _was_outage(self, after_ts: int, through_ts: int) -> bool:
-        """Return whether later backups show in any tables that the log is complete in a time range.
-
-        No table may differ, and one that agrees must have been in use. This serves the tables that
-        no later backup has, because they were dropped.
-        """
-        if not self._later.backups:
-            return False
-        base, log = self._base, replace(self._log, end_ts=through_ts)
-        later = LaterBackups(base.storage, base.chain, log, self.warnings.append)
-        ids = (id for e in self._tables if not e.database.is_system for id in e.physical_ids)
-        rows = _keys_of(map(TablePart, ids)) & base.chain.coverage.complete_keys
-        later.check(rows, self._passes, is_unread=True)
-        near = max(log.start_ts, after_ts - _NEAR), through_ts
-        # An index also differs after ADD INDEX.
-        found = (each.difference for own in later.mismatches.values() for each in own)
-        differs = any(not each.index_id for each in found) or bool(later.suspected)
-        return not differs and any(
-            log.log.has_parts(*near, each, 1) for each in (rows & later.passed).ranges
-        )
 
     def _checked_through(self, keys: KeySet) -> int:
         """Return the time up to which later backups have checked the expected `keys`."""

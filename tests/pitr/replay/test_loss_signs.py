@@ -275,11 +275,11 @@ def test_a_backup_after_the_sign_overrules_it_for_a_history_up_to_the_checkpoint
 
 
 @pytest.mark.parametrize(
-    ("later", "code"),
-    [(None, 8), ({1: 2, 2: 2, 50: 12}, 0), ({1: 2, 50: 12}, 8)],
+    "later",
+    [None, {1: 2, 2: 2, 50: 12}, {1: 2, 50: 12}],
     ids=["no backup", "the other table agrees", "the other table differs"],
 )
-def test_the_other_tables_clear_an_outage_for_a_dropped_table(tmp_path, later, code):
+def test_other_tables_do_not_clear_a_sign_for_a_dropped_table(tmp_path, later):
     scene = Scene(tmp_path)
     for second in (10, 70, 310, 370):
         renew(scene.log, second, second - 5)
@@ -288,4 +288,5 @@ def test_the_other_tables_clear_an_outage_for_a_dropped_table(tmp_path, later, c
     scene.log.meta(b"DB:2", b"Table:%d" % PLAIN, None, 450 * SECOND)
     source = "--storage", tmp_path / "repo", "--log", scene.log.finish(600 * SECOND)
     outcome = bkctl("get", row_key(PLAIN, 2).hex(), *source, "--at", 400 * SECOND)
-    assert (outcome.code, "GC lease" in outcome.stderr) == (code, code == 8), outcome.stderr
+    assert (outcome.code, "GC lease" in outcome.stderr) == (8, True), outcome.stderr
+    assert outcome.stdout

@@ -78,17 +78,10 @@ class SignFinder:
     """Finds the signs of losses that can affect the time range of `window`.
 
     `settings` returns the IDs that mysql.tidb may have. Damage hides the signs in its files; a read
-    that needs these files reports it. `was_outage` returns whether other evidence shows that no
-    file is lost between two times.
+    that needs these files reports it.
     """
 
-    def __init__(
-        self,
-        window: LogWindow,
-        settings: Callable[[], Iterable[int]],
-        was_outage: Callable[[int, int], bool] = lambda after_ts, through_ts: False,
-    ) -> None:
-        self._was_outage = was_outage
+    def __init__(self, window: LogWindow, settings: Callable[[], Iterable[int]]) -> None:
         self._log, self._settings = window.log.strict(), settings
         self._after, self._at, self._work_dir = window.start_ts, window.end_ts, window.work_dir
         self._ahead = min(self._log.range.end_ts, self._at + _DAY)
@@ -165,7 +158,7 @@ class SignFinder:
             is_lapsed = ts - last > _LEASE_GAP and last < self._at
             was_running = leases[ts].part_from > last and leases[ts].resolved > last + _LATE_RENEWAL
             is_restart = any(last < each <= ts for each in leaders)
-            if is_lapsed and was_running and not is_restart and not self._was_outage(last, ts):
+            if is_lapsed and was_running and not is_restart:
                 yield LossSign(
                     last,
                     f"it has no renewal of TiDB's GC lease until {format_ts(ts)}, although TiDB "
