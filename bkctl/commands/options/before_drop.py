@@ -15,7 +15,8 @@ BeforeDrop = Annotated[
         callback=only_if_given,
         help=(
             "Use the last moment before the newest DROP or TRUNCATE of the selected tables or "
-            "partitions: from --log, or else from the newest backup that has them. This option is "
+            "partitions: from --log, or else from the newest backup that has them. If several "
+            "statements may be meant, bkctl prints the --at that selects each. This option is "
             "read only from the command line."
         ),
     ),

@@ -36,7 +36,8 @@ def before_drop(
 ) -> BackupChoice:
     """Return the choice of the last moment before the newest drop of the `wanted` tables.
 
-    A run that `resumes` may have the name and time of the interrupted one in `backup`.
+    A time in `backup` selects another drop. A run that `resumes` may have the name and time of the
+    interrupted one there.
     """
     from bkctl.commands.runtime.log_wait import wait_for_log
     from bkctl.history.sources.drops.request import DropRequest
@@ -50,19 +51,26 @@ def before_drop(
         )
     if backup.name == LATEST:
         backup = replace(backup, name=None)
-    if not (resumes and has_log) and backup.at is not None:
-        raise _conflict("--at", {"at": None})
     if not (resumes or has_log) and backup.name is not None:
-        raise _conflict("a backup's name", dict.fromkeys(("backup", "name", "names")))
+        raise UsageError(
+            "--before-drop and a backup's name cannot be used together, because each selects the "
+            "time"
+        ).advising(
+            Advice(
+                "To select it by the DROP or TRUNCATE", dict.fromkeys(("backup", "name", "names"))
+            )
+        )
     request = DropRequest(backup, wanted, pd, tls)
     moment = _only_moment(request, log_backup)
-    if moment.is_after_log:
-        wait_for_log(log_backup, moment.ts, "", pd, tls)
+    if moment.is_after_log and moment.statement is not None:
+        wait_for_log(log_backup, moment.statement.finished_ts, "", pd, tls)
         if (moment := _only_moment(request, log_backup)).is_after_log:
             raise UsageError(
                 f"--before-drop: the log ends before the {moment.statement} had finished, so it "
                 "may lack the last rows; check its task with br log status"
-            ).advising(Advice("To get the rows that the log has", {"before_drop": None}))
+            ).advising(
+                Advice("To get the rows that the log has", {"before_drop": None, "at": moment.ts})
+            )
     if moment.may_be_outdated:
         current_verdict().admit([Notice(Kind.UNKNOWN_DROPS, {"ts": moment.known_until})])
     keep_moment(moment)
@@ -108,9 +116,3 @@ def find_moment(request: DropRequest, log_backup: LogOptions) -> Moment:
                 "note", f"--before-drop may have missed a statement or its last rows: {message}"
             )
         return moment
-
-
-def _conflict(other: str, without_it: dict[str, None]) -> UsageError:
-    return UsageError(
-        f"--before-drop and {other} cannot be used together, because each selects the time"
-    ).advising(Advice("To select it by the DROP or TRUNCATE", without_it))

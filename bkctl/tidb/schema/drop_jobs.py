@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import compose, format_ts
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.tidb.schema.ddl_jobs import (
     DROP_SCHEMA,
     DROP_TABLE,
@@ -22,23 +23,28 @@ from bkctl.tidb.schema.ddl_jobs import (
     DdlJob,
     decoding_jobs,
 )
-from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
+from bkctl.tidb.schema.ingest_record import REPLACED_SUFFIX, TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import Records
 from bkctl.tidb.table_filter import TableFilter
-from bkctl.tidb.tablecodec import hash_range, string_key
+from bkctl.tidb.tablecodec import TablePart, hash_range, string_key
 from bkctl.user_data import private
 
 DAY = compose(86_400_000)
+_QUEUE, _JOB_COLUMN = TablePart(2**48 - 2), 5
+QUEUE_KEYS = _QUEUE.prefix, _QUEUE.end
+"""The rows of `mysql.tidb_ddl_job`, which has the unfinished jobs and a fixed ID."""
 _FIRST_IDS, _BATCH_JOBS = 32, 256
 _NO_ARGUMENTS = msgspec.Raw(b"null")
-_DROP_PARTITION, _TRUNCATE_PARTITION = 20, 23
+_DROP_PARTITION, _TRUNCATE_PARTITION, DROP_VIEW = 20, 23, 24
+# The states "rollingback", "rollback done" and "cancelled".
+_ABANDONED = frozenset({2, 3, 5})
 _KINDS = {
     DROP_SCHEMA: "DROP DATABASE",
     DROP_TABLE: "DROP TABLE",
     TRUNCATE_TABLE: "TRUNCATE TABLE",
     _DROP_PARTITION: "DROP PARTITION",
     _TRUNCATE_PARTITION: "TRUNCATE PARTITION",
-    24: "DROP VIEW",
+    DROP_VIEW: "DROP VIEW",
     36: "DROP SEQUENCE",
 }
 
@@ -95,8 +101,10 @@ class Drop(Struct, frozen=True):
     It was submitted at `submitted_ts`, and had changed nothing at `intact_ts`. Transactions that
     still use the old definition can commit until `finished_ts`, even after a TRUNCATE has replaced
     it. `table` is empty for a database, and `new_id` is the ID of a truncated table's successor.
+    An unfinished job has no list of IDs yet, so `old_ids` has at most that of its table.
     """
 
+    job_id: int
     type: int
     database_id: int
     database: str
@@ -115,6 +123,11 @@ class Drop(Struct, frozen=True):
         return _KINDS[self.type]
 
     @property
+    def is_unfinished(self) -> bool:
+        """Whether the job was still in TiDB's queue, for example waiting for a transaction."""
+        return self.finished_ts == MAX_TS
+
+    @property
     def is_of_partitions(self) -> bool:
         """Whether the job has left the table's other partitions alone."""
         return self.type in (_DROP_PARTITION, _TRUNCATE_PARTITION)
@@ -130,11 +143,12 @@ class Drop(Struct, frozen=True):
         return f"{self.database}.{self.table}" if self.table else self.database
 
     def __str__(self) -> str:
-        return f"{self.kind} of {private(self.name)} at {format_ts(self.submitted_ts)}"
+        kind = f"unfinished {self.kind}" if self.is_unfinished else self.kind
+        return f"{kind} of {private(self.name)} at {format_ts(self.submitted_ts)}"
 
 
 class DropJobs:
-    """Collects the drops that may concern the `wanted` tables from finished DDL jobs.
+    """Collects the drops that may concern the `wanted` tables from DDL jobs.
 
     `named_ids` has the IDs of the tables that a job has shown under a wanted name.
     """
@@ -150,6 +164,16 @@ class DropJobs:
         for data in jobs:
             with decoding_jobs(source):
                 self._add(_DECODER.decode(data), end_ts)
+
+    def read_queue(self, rows: Iterable[bytes], source: str) -> None:
+        """Add the unfinished jobs in the `rows` of `QUEUE_KEYS`, or raise CorruptionError."""
+        from bkctl.tidb.row.decode import text_in_row
+
+        for data in filter(None, (text_in_row(each, _JOB_COLUMN) for each in rows)):
+            with decoding_jobs(source):
+                job = _DECODER.decode(data)
+            if job.state not in _ABANDONED and job.id not in self._drops and self._is_drop(job):
+                self._keep(job, [] if job.type == DROP_SCHEMA else [job.table_id], MAX_TS)
 
     @property
     def later_keys(self) -> tuple[bytes, bytes]:
@@ -172,22 +196,35 @@ class DropJobs:
         for table in job.tables:
             if self.wanted.takes(job.schema_name, table.name.text):
                 self.named_ids.add(table.id)
+        if self._is_drop(job):
+            has_list = job.type in (DROP_SCHEMA, _DROP_PARTITION, _TRUNCATE_PARTITION)
+            old_ids = _old_ids(job.raw_args) if has_list else [job.table_id]
+            self._keep(job, old_ids, job.outcome.finished_ts if job.outcome else 0)
+
+    def _is_drop(self, job: HistoryJob) -> bool:
+        """Return whether a job removes rows, other than by cleaning up after a restore."""
         if job.type not in _KINDS or TEMPORARY_SUFFIX.search(job.table):
-            return
-        has_list = job.type in (DROP_SCHEMA, _DROP_PARTITION, _TRUNCATE_PARTITION)
+            return False
+        if (old := REPLACED_SUFFIX.search(job.table)) and int(old[2]) == job.table_id:
+            names = job.table, f"{job.table[: old.start()]}_replaced_{old[2]}"
+            return any(self.wanted.names(job.schema_name, each) for each in names)
+        return True
+
+    def _keep(self, job: HistoryJob, old_ids: Iterable[int], finished_ts: int) -> None:
         intact_ts = job.real_start_ts or job.start_ts
         self._drops[job.id] = Drop(
+            job.id,
             job.type,
             job.schema_id,
             job.schema_name,
             job.table_id,
             job.table,
-            frozenset(_old_ids(job.raw_args) if has_list else [job.table_id]),
+            frozenset(old_ids),
             next((each.id for each in job.tables), 0) if job.table else 0,
             job.query,
             job.start_ts,
             intact_ts,
-            max(intact_ts, job.outcome.finished_ts if job.outcome else 0),
+            max(intact_ts, finished_ts),
         )
 
 

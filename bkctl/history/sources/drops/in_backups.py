@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
 from itertools import takewhile
 
@@ -12,11 +13,13 @@ from bkctl.errors import BACKUP_ARGUMENT, Advice, DamagedBackupError, NoSuchTabl
 from bkctl.history.sources.drops.request import DropRequest
 from bkctl.history.sources.drops.statement import (
     Moment,
+    SeveralMomentsError,
     Statement,
     exact_rule,
+    find_statement,
     first_statement,
     has_selected,
-    newest_statement,
+    other_tables,
     selected_ids,
 )
 from bkctl.mvcc.format.keys import MAX_TS
@@ -25,7 +28,7 @@ from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.table_search import TableSearch, jobs_in_history_table
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.ddl_jobs import HISTORY
-from bkctl.tidb.schema.drop_jobs import DropJobs
+from bkctl.tidb.schema.drop_jobs import DAY, QUEUE_KEYS, DropJobs
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import hash_range
 from bkctl.user_data import private
@@ -53,17 +56,19 @@ class _Search:
 
     def moment(self) -> Moment:
         request, jobs = self._request, DropJobs(self._wanted)
-        newest = replace(request.backup, name=None).open(self._storage)
+        newest = replace(request.backup, name=None, at=None).open(self._storage)
         in_meta_keys = (value for _, value in newest.pairs(*hash_range(HISTORY)))
         stored = in_meta_keys if has_meta_keys(newest) else jobs_in_history_table(newest)
         jobs.read(stored, newest.end_ts, newest.backups[-1])
         is_asked = request.ask_cluster(jobs, newest.newest[1].cluster_id)
+        if not is_asked:
+            jobs.read_queue((row for _, row in newest.pairs(*QUEUE_KEYS)), newest.backups[-1])
         known_until = 0 if is_asked else newest.end_ts
         tables_at = cache(self._tables_at)
         if request.backup.name is not None:
             chain = request.backup.open(self._storage)
             statement = first_statement(jobs, tables_at, chain.end_ts)
-        elif (statement := newest_statement(jobs, tables_at, None)) is not None:
+        elif (statement := find_statement(jobs, tables_at, request.backup.at)) is not None:
             self._check_newest(chain := self._before(statement), statement.intact_ts)
         elif is_asked:
             raise UsageError(
@@ -103,13 +108,13 @@ class _Search:
         namesake = None
         for chain, tables in self._backups.chains(statement.intact_ts):
             ids = {id for each in tables for id in selected_ids(each, self._wanted)}
-            if all(drop.old_ids & ids for drop in statement.drops):
+            if ids and all(drop.old_ids & ids for drop in statement.drops if drop.old_ids):
                 return chain
             for drop in (each for each in statement.drops if each.table and not each.old_ids & ids):
                 table = chain.table(drop.table_id)
                 if table is not None and not table.matches(self._wanted):
                     rule = exact_rule(table.database.name, table.name)
-                    values = {BACKUP_ARGUMENT: chain.backups[-1], "tables": (rule,), "rename": None}
+                    values = {BACKUP_ARGUMENT: chain.backups[-1], **other_tables((rule,))}
                     raise UsageError(
                         f"--before-drop: the table was renamed before the {drop}. Backup "
                         f"{chain.backups[-1]} has it as {private(table.full_name)}"
@@ -132,6 +137,7 @@ class _Search:
                 continue
             lost = [e for e in tables if later_ids and selected_ids(e, self._wanted) - later_ids]
             if lost or (tables and has_history):
+                self._check_not_replaced(chain, lost)
                 return chain
             newest = newest or (chain if tables else None)
             later_ids.update(id for each in chain.tables() for id in each.physical_ids)
@@ -141,3 +147,25 @@ class _Search:
                 "tables or partitions; check the spelling, or add --log"
             )
         return newest
+
+    def _check_not_replaced(self, chain: ChainReader, lost: Sequence[TableInfo]) -> None:
+        """Raise UsageError if the `lost` tables had other IDs in the day before `chain`."""
+        names = {each.full_name.lower() for each in lost}
+        ids = {id for each in lost for id in selected_ids(each, self._wanted)}
+        for older, tables in self._backups.chains(chain.end_ts - 1) if lost else ():
+            namesakes = (each for each in tables if each.full_name.lower() in names)
+            if any(selected_ids(each, self._wanted) - ids for each in namesakes):
+                raise SeveralMomentsError(
+                    f"--before-drop: a DROP or TRUNCATE has removed selected rows both before and "
+                    f"after backup {chain.backups[-1]}; add --pd to see the statements"
+                ).advising(
+                    *(
+                        Advice(
+                            f"For the rows as of {format_ts(each.end_ts)}",
+                            {BACKUP_ARGUMENT: each.backups[-1]},
+                        )
+                        for each in (older, chain)
+                    )
+                )
+            if older.end_ts <= chain.end_ts - DAY:
+                return

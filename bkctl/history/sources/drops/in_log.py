@@ -7,7 +7,7 @@ The moment is then their last commit, with the job's changes of the definitions 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cache
 
 from bkctl.codec.tso import describe_ts, format_ts
@@ -17,10 +17,11 @@ from bkctl.history.sources.drops.request import DropRequest
 from bkctl.history.sources.drops.statement import (
     Moment,
     Statement,
+    find_statement,
     has_selected,
-    newest_statement,
     selected_ids,
 )
+from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.pitr.log.base import earliest_base_end, open_base
 from bkctl.pitr.log.schemas import schema_reader_at
@@ -30,12 +31,14 @@ from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.read.chain_reader import ChainReader, open_chain
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.ddl_jobs import HISTORY
-from bkctl.tidb.schema.drop_jobs import Drop, DropJobs
-from bkctl.tidb.schema.meta_reader import TableInfo
+from bkctl.tidb.schema.drop_jobs import DAY, QUEUE_KEYS, DropJobs
+from bkctl.tidb.schema.meta_reader import TableInfo, read_database
 from bkctl.tidb.schema.table_info_header import read_name
 from bkctl.tidb.tablecodec import SCHEMAS, SCHEMAS_END, hash_range, split_hash_key
 
 _WITHOUT_LOG = dict.fromkeys(("log_url", "backup", "name", "names"))
+_Object = int | tuple[int, str]
+"""A table or database: its ID, or its lower-case name after the ID of its database or 0."""
 
 
 def moment_in_log(request: DropRequest, storage: Storage, log: LogBackup) -> Moment:
@@ -60,10 +63,18 @@ def moment_in_log(request: DropRequest, storage: Storage, log: LogBackup) -> Mom
         (e.value for e in logged.versions(*hash_range(HISTORY)) if e.value), end_ts, log.where
     )
     known_until = 0 if request.ask_cluster(jobs, log.cluster_id) else end_ts
-    if (statement := newest_statement(jobs, tables_at, choice.at)) is None:
+    if known_until:
+        jobs.read_queue(_queued_rows(log), log.where)
+    if (statement := find_statement(jobs, tables_at, choice.at)) is None:
         raise _no_drop(log, is_known=not known_until)
     if statement.finished_ts > end_ts:
-        return Moment(statement.finished_ts, None, statement, known_until, is_after_log=True)
+        ts = min(statement.intact_ts, end_ts)
+        if unfinished := next((each for each in statement.drops if each.is_unfinished), None):
+            raise UsageError(
+                f"--before-drop: transactions can add rows until the {unfinished} ends; repeat "
+                "the command when ADMIN SHOW DDL JOBS shows it as synced, and the log has that time"
+            ).advising(Advice("To do without these rows", {"before_drop": None, "at": ts}))
+        return Moment(ts, None, statement, known_until, is_after_log=True)
     if statement.intact_ts < first_ts or not first_ts:
         raise UsageError(
             f"--before-drop: the log cannot be applied, because no backup ends between its start "
@@ -72,7 +83,7 @@ def moment_in_log(request: DropRequest, storage: Storage, log: LogBackup) -> Mom
     before, start_ts = tables_at(statement.intact_ts), statement.intact_ts
     since = max(statement.drops[0].submitted_ts, log.range.start_ts)
     window = LogWindow(log, since, statement.finished_ts)
-    last = _last_write(window, {id for e in before for id in _removed(e, request, statement)})
+    last = _last_write(window, _removed(before, request, statement))
     ts, name = max(start_ts, last), choice.name
     if ts > start_ts and name in (None, LATEST):  # A later backup may already lack the tables.
         name = open_chain(
@@ -87,12 +98,17 @@ def moment_in_log(request: DropRequest, storage: Storage, log: LogBackup) -> Mom
     )
 
 
-def _removed(table: TableInfo, request: DropRequest, statement: Statement) -> set[int]:
-    """Return the selected IDs of `table` whose rows the statement has removed."""
-    ids = selected_ids(table, request.wanted)
-    if any(table.id in each.old_ids for each in statement.drops):
-        return ids
-    return {id for each in statement.drops for id in ids & each.old_ids}
+def _queued_rows(log: LogBackup) -> Iterator[bytes]:
+    """Return the rows of the DDL jobs that are unfinished at the log's end, from its last day."""
+    window = LogWindow(log, max(log.range.start_ts, log.range.end_ts - DAY), log.range.end_ts)
+    return (each.value for each in window.newest(*QUEUE_KEYS) if each.value)
+
+
+def _removed(tables: list[TableInfo], request: DropRequest, statement: Statement) -> set[int]:
+    """Return the selected IDs of the `tables` whose rows the statement has removed."""
+    old_ids = {id for each in statement.drops for id in each.old_ids}
+    selected = ((each.id, id) for each in tables for id in selected_ids(each, request.wanted))
+    return {id for table_id, id in selected if table_id in old_ids or id in old_ids}
 
 
 def _last_write(log: LogWindow, ids: set[int]) -> int:
@@ -106,29 +122,30 @@ def _changes(log: LogWindow, statement: Statement) -> Iterator[tuple[bytes, int]
     """Yield the key and commit timestamp of the statement's changes to the schemas."""
     if log.start_ts == log.end_ts:
         return
+    since: dict[_Object, int] = {}
+    for drop in reversed(statement.drops):
+        name = (drop.database_id, drop.table.lower()) if drop.table else (0, drop.database.lower())
+        ids = (drop.table_id, drop.new_id) if drop.table else (drop.database_id,)
+        since |= dict.fromkeys((name, *ids, *drop.old_ids), drop.intact_ts)
     for each in log.versions(SCHEMAS, SCHEMAS_END):
-        begun = [drop for drop in statement.drops if drop.intact_ts < each.commit_ts]
-        if _is_changed_by(begun, each.key, each.value):
+        if any(since.get(e, MAX_TS) < each.commit_ts for e in _changed(each.key, each.value)):
             yield each.key, each.commit_ts
 
 
-def _is_changed_by(drops: Sequence[Drop], key: bytes, value: bytes | None) -> bool:
+def _changed(key: bytes, value: bytes | None) -> Iterator[_Object]:
+    """Yield the ID of the table or database that a write to the schemas changes, and its name.
+
+    The name matters because it can be created again while the statement drops the next one.
+    """
     name, field = split_hash_key(key)
     kind, _, number = field.partition(b":")
-    if not number.isdigit():
-        return False
-    if name == b"DBs":
-        return any(not each.table and each.database_id == int(number) for each in drops)
-    if kind != b"Table" and value is not None:
-        return False  # The late transactions may have advanced an ID counter.
-    for drop in drops:
-        if int(number) in (drop.table_id, drop.new_id) or int(number) in drop.old_ids:
-            return True
-        # A table can be created again while the statement drops the next one.
-        is_in_database = name == b"DB:%d" % drop.database_id
-        if value and is_in_database and (read_name(value) or "").lower() == drop.table.lower():
-            return True
-    return False
+    if not number.isdigit() or (value is not None and kind not in (b"DB", b"Table")):
+        return  # The late transactions may have advanced an ID counter.
+    yield int(number)
+    if value and name == b"DBs":
+        yield 0, read_database(value).name.lower()
+    elif value and (database := name.removeprefix(b"DB:")).isdigit():
+        yield int(database), (read_name(value) or "").lower()
 
 
 def _no_drop(log: LogBackup, *, is_known: bool) -> UsageError:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.read.chain_reader import BackupChoice
-from bkctl.tidb.schema.drop_jobs import DropJobs
+from bkctl.tidb.schema.drop_jobs import QUEUE_KEYS, DropJobs
 from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
@@ -18,7 +19,8 @@ if TYPE_CHECKING:
 class DropRequest(Struct, frozen=True):
     """The repository, the selected tables, and the cluster that may know newer statements.
 
-    `backup` has a time, or without a log a name, only to repeat an interrupted run's selection.
+    A time in `backup` selects the statement that was running then. Without a log, it has a name
+    only to repeat an interrupted run's selection.
     """
 
     backup: BackupChoice
@@ -38,8 +40,12 @@ class DropRequest(Struct, frozen=True):
         with PdClient(self.pd, self.tls) as pd:
             if pd.cluster_id != cluster_id:
                 return False
-            ts, keys = pd.tso(), jobs.later_keys
-            ClusterLocks(pd, ts, lambda message: None).clear(*keys)
-            pairs = pairs_of(pages_at(StoreClient(pd), ts, *keys))
-            jobs.read((value for _, value in pairs), MAX_TS, "the cluster")
+            ts = pd.tso()
+
+            def values(start: bytes, end: bytes) -> Iterator[bytes]:
+                ClusterLocks(pd, ts, lambda message: None).clear(start, end)
+                return (value for _, value in pairs_of(pages_at(StoreClient(pd), ts, start, end)))
+
+            jobs.read(values(*jobs.later_keys), MAX_TS, "the cluster")
+            jobs.read_queue(values(*QUEUE_KEYS), "the cluster")
         return True
