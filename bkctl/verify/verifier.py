@@ -195,18 +195,21 @@ class Verifier:
                     if backup.name in self._opened_with_key and not found.errors:
                         again = [each for each in found.to_record if each.needs_key]
                         records.update(backup.subject, again, [e for e in before if e.needs_key])
-                elif backup.name == found.name and any(e.needs_key for e in found.to_record):
-                    records.update(self._subject_without_key(backup.name), found.to_record)
+                elif backup.name == found.name and found.to_record:
+                    # Commands without the key read less metadata, and may see no damage.
+                    public = self._summary_without_key(backup.name)
+                    if public.is_complete:
+                        records.update(public.subject, found.to_record)
         except StorageError as e:
             # Verifying a read-only repository is ordinary, as long as there is nothing to pass on.
             message = f"{found.name}: {NOT_RECORDED}: {e}"
             self._notify(message if before or found.status != "ok" else routine(message))
 
-    def _subject_without_key(self, name: str) -> str:
-        """Return the ID under which commands without the key look for a backup's findings."""
+    def _summary_without_key(self, name: str) -> BackupSummary:
+        """Return a backup as the commands without the key see it."""
         keyless = WrappedStorage(self._storage)
         keyless.meta_cipher = None
-        return summarize(keyless, open_backup(keyless, name)).subject
+        return summarize(keyless, open_backup(keyless, name))
 
     def adopt(self, found: Verification) -> Verification:
         """Adopt a backup that has passed its verification, and return a result that says so."""

@@ -93,6 +93,19 @@ def test_damage_that_needs_no_key_is_cleared_without_it(site, intact):
     assert (site.run("verify", "tue").code, site.run("status").code) == (0, 0)
 
 
+@pytest.mark.parametrize("key", [(), KEY])
+@pytest.mark.parametrize("name", ["backupmeta", "backupmeta.report"])
+def test_corrupt_metadata_that_verify_found_reaches_status(site, intact, name, key):
+    data = bytearray((path := site.repo / "tue" / name).read_bytes())
+    data[len(data) // 2] ^= 1
+    path.unlink()
+    path.write_bytes(data)
+    assert site.run("verify", "tue", *KEY).code == 5
+    assert site.run("status").code != 0
+    shutil.copy(intact.repo / "tue" / name, path)
+    assert (site.run("verify", "tue", *KEY).code, site.run("status", *key).code) == (0, 0)
+
+
 def test_a_change_of_an_adopted_backup_is_recorded(site, intact):
     with (site.repo / "old/report.json").open("a") as report:
         report.write("\n")
