@@ -195,6 +195,8 @@ def _connection_reason(chain: tuple[BaseException, ...]) -> tuple[str, str, bool
         return "timed out", "check the endpoint, the network and firewalls", False
     if any(isinstance(e, ssl.SSLError) for e in chain):
         return "TLS connection failed", "check http:// or https:// in the endpoint", False
+    if "HTTPError" in names:
+        return "the service failed", "check the service's state", False
     return "connection lost", "check the endpoint and the network", False
 
 

@@ -28,13 +28,14 @@ from google.api_core.exceptions import (
     PreconditionFailed,
     from_http_response,
 )
+from google.auth.credentials import AnonymousCredentials
 from google.auth.exceptions import GoogleAuthError, TransportError
 from google.cloud import storage
 from google.cloud.storage.exceptions import DataCorruption
 
 from bkctl.codec.crc32c import crc32c
 from bkctl.errors import StorageError
-from bkctl.storage.base import Storage, already_exists, changed, failure, not_found
+from bkctl.storage.base import Storage, TransientError, already_exists, changed, failure, not_found
 from bkctl.storage.cloud.backend import (
     DELETED_TOGETHER,
     CloudStorage,
@@ -122,7 +123,9 @@ class GcsStorage(CloudStorage):
         session.mount("http://", adapter)
         self._client = storage.Client(
             project="none",
-            credentials=getattr(session, "credentials", None),
+            # The session authorizes. With its credentials, the client would ask the metadata server
+            # for their domain here, where nothing is retried.
+            credentials=AnonymousCredentials(),  # type: ignore[no-untyped-call]
             _http=session,
             client_options={"api_endpoint": self._endpoint},
         )
@@ -375,6 +378,12 @@ class GcsStorage(CloudStorage):
         except TransportError as e:
             raise network_failure(self.url, name, what, "the token server", e) from e
         except GoogleAuthError as e:
+            # If the metadata server refuses, its response is the cause's second argument.
+            if isinstance(e.__cause__, TransportError) and len(e.__cause__.args) < 2:
+                what = f"{what} (this machine's token service is unavailable)"
+                error = failure(self.url, name, what, "check its metadata server")
+                # The library's own attempts would use up the shorter deadline for a wrong URL.
+                raise TransientError(str(error), is_answer=True) from e
             if getattr(e, "retryable", False):
                 raise network_failure(self.url, name, what, "the token server", e) from e
             check = "check the credentials, and that they are neither expired nor revoked"

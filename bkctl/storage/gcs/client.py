@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import time
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -22,7 +21,8 @@ from requests.adapters import HTTPAdapter
 from bkctl.errors import UsageError
 from bkctl.process.files.small import UnfitFileError, read_small
 from bkctl.security import accept_usual_certificates
-from bkctl.storage.base import failure
+from bkctl.storage.base import TransientError, failure
+from bkctl.storage.cloud.failures import TRANSIENT_STATUSES
 from bkctl.storage.cloud.file_part import BLOCK, FileBody
 from bkctl.storage.cloud.options import ca_option
 from bkctl.storage.limit import ThrottledBody
@@ -33,10 +33,10 @@ _SCOPES = ("https://www.googleapis.com/auth/devstorage.read_write",)
 _RETAIN_SCOPES = ("https://www.googleapis.com/auth/devstorage.full_control",)
 """The OAuth scopes needed to modify existing objects, and so to set their retention."""
 
+_GOOGLE_HOSTS = ".googleapis.com"
 _CONNECTIONS = 32
 _THROTTLED_FROM = 4096
 _MAX_CREDENTIALS = 1 << 20
-_PAUSES = (1.0, 2.0, 4.0, 8.0)
 _SENT_VARIABLE = "_BKCTL_GCS_CREDENTIALS"
 """On a host, the coordinator's key files as JSON, by `credentials-file` or "" for the default."""
 _MAX_SENT = 32 << 10  # Linux limits an environment variable to 128 KiB.
@@ -84,32 +84,44 @@ def open_session(spec: StorageSpec, endpoint: str) -> requests.Session:
     # Access tokens are requested in a separate session.
     tokens = requests.Session()
     tokens.mount("https://", Adapter(None, ca_option(spec)))
+    tokens.hooks["response"].append(_raise_for_outage)
     host = urlsplit(endpoint).hostname or ""
-    if spec.option("credentials-file") or f".{host}".endswith(".googleapis.com"):
-        return AuthorizedSession(_credentials(spec), auth_request=Request(tokens))  # type: ignore[no-untyped-call]
-    return _PrivateSession(spec, endpoint, Request(tokens))
+    is_private = not (spec.option("credentials-file") or f".{host}".endswith(_GOOGLE_HOSTS))
+    if not is_private:
+        with suppress(TransientError):  # The first request looks again, with retries.
+            return AuthorizedSession(_credentials(spec), auth_request=Request(tokens))  # type: ignore[no-untyped-call]
+    return _LateSession(spec, endpoint, Request(tokens), is_private=is_private)
 
 
-class _PrivateSession(AuthorizedSession):
-    """A session that is anonymous until the endpoint demands credentials.
+def _raise_for_outage(answer: requests.Response, **_: object) -> None:
+    """Make a failing token server a TransportError, where the library may report a refusal."""
+    if answer.status_code in TRANSIENT_STATUSES:
+        answer.raise_for_status()
 
-    The endpoint may be a private route to GCS, or an emulator, which must not receive them.
+
+class _LateSession(AuthorizedSession):
+    """A session that looks for its credentials when a request needs them.
+
+    If the endpoint `is_private`, the session is anonymous until it demands credentials. It may be a
+    private route to GCS, or an emulator, which must not receive them.
     """
 
-    def __init__(self, spec: StorageSpec, endpoint: str, tokens: Request) -> None:
+    def __init__(
+        self, spec: StorageSpec, endpoint: str, tokens: Request, *, is_private: bool
+    ) -> None:
         self._spec, self._is_https = spec, urlsplit(endpoint).scheme == "https"
+        self._is_private = is_private
         self._anonymous = AnonymousCredentials()  # type: ignore[no-untyped-call]
         super().__init__(self._anonymous, auth_request=tokens)  # type: ignore[no-untyped-call]
 
     def request(self, *args: Any, **kwargs: Any) -> Any:
         if self.credentials is self._anonymous:
-            answer = requests.Session.request(self, *args, **kwargs)
-            if answer.status_code not in (401, 403):
-                return answer
-            has_key = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or _sent_key("")
-            if not (has_key or self._is_https):
-                return answer
-            answer.close()
+            if self._is_private:
+                answer = requests.Session.request(self, *args, **kwargs)
+                has_key = os.environ.get("GOOGLE_APPLICATION_CREDENTIALS") or _sent_key("")
+                if answer.status_code not in (401, 403) or not (has_key or self._is_https):
+                    return answer
+                answer.close()
             self.credentials = _credentials(self._spec)
         return super().request(*args, **kwargs)  # type: ignore[no-untyped-call]
 
@@ -142,7 +154,7 @@ def _credentials(spec: StorageSpec) -> Any:
             if sent and not os.access(path, os.R_OK):
                 return _load_credentials(sent, scopes)
             return _load_credentials(json.loads(read_small(path, _MAX_CREDENTIALS)), scopes)
-        return _load_credentials(sent, scopes) if sent else _default_credentials(scopes)
+        return _load_credentials(sent, scopes) if sent else google.auth.default(scopes=scopes)[0]
     except (DefaultCredentialsError, GoogleAuthError, ValueError, RecursionError, OSError) as e:
         # The exception's text quotes paths and, at times, contents.
         if path is not None:
@@ -159,20 +171,11 @@ def _credentials(spec: StorageSpec) -> Any:
                     "login and workload identity federation are not sent to the hosts"
                 )
         why = e.strerror if isinstance(e, UnfitFileError) else type(e).__name__
-        raise failure(spec.display, "", f"{what} ({why})", check) from e
-
-
-def _default_credentials(scopes: Sequence[str]) -> Any:
-    """Return Google's Application Default Credentials.
-
-    In Kubernetes the lookup is retried, because the metadata server may start a few seconds after
-    the container.
-    """
-    for pause in _PAUSES if os.environ.get("KUBERNETES_SERVICE_HOST") else ():
-        with suppress(DefaultCredentialsError):
-            return google.auth.default(scopes=scopes)[0]
-        time.sleep(pause)
-    return google.auth.default(scopes=scopes)[0]
+        error = failure(spec.display, "", f"{what} ({why})", check)
+        # In Kubernetes, the library finds no credentials while the metadata server is down.
+        if path is None and os.environ.get("KUBERNETES_SERVICE_HOST"):
+            raise TransientError(str(error)) from e
+        raise error from e
 
 
 def _load_credentials(document: object, scopes: Sequence[str]) -> Any:

@@ -59,6 +59,7 @@ from bkctl.storage.s3.client import is_amazon, open_client
 from bkctl.storage.s3.failures import (
     UNSUPPORTED_STATUSES,
     ExpiredTokenError,
+    MissingCredentialsError,
     http_status,
     is_not_implemented,
     reporting,
@@ -145,9 +146,10 @@ class S3Storage(CloudStorage):
     @property
     def client(self) -> S3Client:
         """The current S3 client. Raises TransientError if credentials cannot be obtained."""
-        if self._client is None:
-            self._client = self._connected()
-        return self._client
+        client = self._client  # Another thread can discard it.
+        if client is None:
+            client = self._client = self._connected()
+        return client
 
     def _connected(self) -> S3Client:
         client = open_client(self._spec)
@@ -576,6 +578,10 @@ class S3Storage(CloudStorage):
         try:
             with reporting(self.url, client.meta.endpoint_url, name, what):
                 yield
+        except MissingCredentialsError:
+            if self._client is client:
+                self._client = None
+            raise
         except ExpiredTokenError as e:
             if not self._has_renewed(client):
                 raise

@@ -21,7 +21,12 @@ from botocore.credentials import (
     CredentialResolver,
     DeferredRefreshableCredentials,
 )
-from botocore.exceptions import BotoCoreError, CredentialRetrievalError, ProfileNotFound
+from botocore.exceptions import (
+    BotoCoreError,
+    CredentialRetrievalError,
+    MetadataRetrievalError,
+    ProfileNotFound,
+)
 from botocore.loaders import Loader, create_loader
 from botocore.session import Session
 
@@ -90,7 +95,7 @@ def open_client(spec: StorageSpec) -> S3Client:
     except ProfileNotFound as e:
         check = "check the option profile or AWS_PROFILE, and ~/.aws/config"
         raise failure(spec.display, "", "the AWS profile does not exist", check) from e
-    except CredentialRetrievalError as e:
+    except (CredentialRetrievalError, MetadataRetrievalError) as e:
         raise credentials_unavailable_error(spec.display, "", "the storage cannot be opened") from e
     except (BotoCoreError, ValueError) as e:
         # The exception's text may quote keys.

@@ -14,6 +14,7 @@ from botocore.exceptions import (
     CredentialRetrievalError,
     HTTPClientError,
     IncompleteReadError,
+    MetadataRetrievalError,
     NoCredentialsError,
     PartialCredentialsError,
     ResponseStreamingError,
@@ -96,6 +97,13 @@ class ExpiredTokenError(UnavailableError):
     """
 
 
+class MissingCredentialsError(TransientError):
+    """An error raised when a client has no credentials, but a new client may get some.
+
+    botocore asks the machine's metadata service once, and takes its outage for a missing role.
+    """
+
+
 @contextmanager
 def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") -> Iterator[None]:
     """Convert S3 client exceptions that are raised in a `with` block into StorageError.
@@ -121,8 +129,13 @@ def reporting(url: str, endpoint: str, name: str, what: str, check: str = "") ->
         )
         if profile := this_host().profile or os.environ.get("AWS_PROFILE"):
             check = f"set up the AWS profile {profile} with credentials on that machine"
-        raise failure(url, name, f"{what} (there are no credentials)", check) from e
-    except CredentialRetrievalError as e:
+        what = f"{what} (there are no credentials)"
+        is_disabled = os.environ.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
+        if is_disabled or isinstance(e, PartialCredentialsError):
+            raise failure(url, name, what, check) from e
+        check = f"{check}; on a cloud machine, check its role and its metadata service"
+        raise MissingCredentialsError(str(failure(url, name, what, check))) from e
+    except (CredentialRetrievalError, MetadataRetrievalError) as e:
         raise credentials_unavailable_error(url, name, what) from e
     except (TokenRetrievalError, SSOError) as e:
         check = "log in again, or check the profile"

@@ -5,19 +5,20 @@ from __future__ import annotations
 import base64
 import json
 import os
+from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 from urllib.parse import parse_qs
 
 import botocore.utils
 import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
-from google.auth.credentials import AnonymousCredentials
+from google.auth.compute_engine import Credentials
 from google.auth.exceptions import DefaultCredentialsError
 
-from bkctl.errors import StorageError
+from bkctl.errors import OutageError, StorageError
 from bkctl.storage.base import Storage, map_concurrently
-from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import Endpoints
 from tests.storage.gcs_sessions import Answer
 from tests.storage.refusals import retrying
@@ -153,31 +154,80 @@ def test_the_gcs_retention_privilege_is_requested_when_needed(
     assert [each.rpartition("/")[2] for each in asked] == [scope]
 
 
-@pytest.mark.parametrize(
-    ("fails", "is_in_kubernetes", "waits"),
-    [(0, True, 0), (3, True, 3), (9, True, 4), (1, False, 0)],
-)
+class Machine(FaultProxy):
+    """A cloud machine's token service, which first fails with `failures`, and an empty bucket."""
+
+    failures: list[int]
+
+    def forward(self, request: Request) -> Answer:
+        as_json, path = {"Content-Type": "application/json"}, request.target.partition("?")[0]
+        if not path.startswith(("/computeMetadata/", "/latest/")):
+            return Answer(404 if request.headers.get("authorization") else 401, as_json, b"")
+        if self.failures:
+            return Answer(self.failures.pop(), {}, b"")
+        if path.endswith(("/api/token", "/security-credentials/")):
+            return Answer(200, {}, b"name")
+        told = {"email": "name", "access_token": "t", "expires_in": 3600, "Token": "t"}
+        told |= {"AccessKeyId": "a", "SecretAccessKey": "b", "Expiration": "2099-01-01T00:00:00Z"}
+        return Answer(200, as_json, json.dumps(told).encode())
+
+
+@pytest.fixture
+def machine(aws: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+    """Run a token service on loopback, and make it the only one that the libraries know."""
+    del aws
+    with (service := Machine("http://127.0.0.1:1")).running():
+        service.failures = []
+        monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", service.endpoint)
+        monkeypatch.delenv("AWS_EC2_METADATA_DISABLED")
+        host = service.endpoint.removeprefix("http://")
+        monkeypatch.setattr("google.auth.compute_engine._metadata._GCE_METADATA_HOST", host)
+        monkeypatch.setattr("google.auth.default", lambda scopes: (Credentials(), None))
+        monkeypatch.setattr("time.sleep", lambda seconds: None)
+        # The endpoint of GCS itself gets the credentials without demanding them.
+        monkeypatch.setattr("bkctl.storage.gcs.client._GOOGLE_HOSTS", ".127.0.0.1")
+        yield service
+
+
+@pytest.mark.parametrize("status", [429, 502, 503])
+@pytest.mark.parametrize("scheme", ["gcs", "s3"])
+def test_an_outage_of_the_token_service_is_retried(machine: Machine, scheme, status) -> None:
+    machine.failures = [status] * 8
+    storage, clock = retrying(f"{scheme}://bucket/p?endpoint={machine.endpoint}")
+    assert storage.stat("x") is None
+    assert (bool(clock.slept), machine.failures) == (True, [])
+
+
+@pytest.mark.parametrize(("scheme", "cause"), [("gcs", "token service"), ("s3", "metadata serv")])
+def test_a_long_outage_of_the_token_service_is_named(machine: Machine, scheme, cause) -> None:
+    machine.failures = [503] * 1000
+    storage, _ = retrying(f"{scheme}://bucket/p?endpoint={machine.endpoint}")
+    with pytest.raises(OutageError, match=cause):
+        storage.stat("x")
+
+
+def test_a_machine_without_a_service_account_is_not_retried(machine: Machine) -> None:
+    machine.failures = [404] * 10
+    storage, clock = retrying(f"gcs://bucket/p?endpoint={machine.endpoint}")
+    with pytest.raises(StorageError, match="no access token"):
+        storage.stat("x")
+    assert clock.slept == []
+
+
+@pytest.mark.parametrize("is_in_kubernetes", [True, False])
 def test_gcs_credentials_may_become_available_late_in_kubernetes(
-    monkeypatch: pytest.MonkeyPatch, fails: int, is_in_kubernetes: bool, waits: int
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, is_in_kubernetes: bool
 ) -> None:
-    left = [fails]
-
-    def default(scopes: object) -> tuple[AnonymousCredentials, None]:
-        left[0] -= 1
-        if left[0] >= 0:
-            raise DefaultCredentialsError("not yet")
-        return AnonymousCredentials(), None
-
-    slept: list[float] = []
-    monkeypatch.setattr("google.auth.default", default)
-    monkeypatch.setattr("time.sleep", slept.append)
+    found = [*[DefaultCredentialsError("not yet")] * 3, (Credentials(), None)]
+    monkeypatch.setattr("google.auth.default", Mock(side_effect=found))
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "10.0.0.1" if is_in_kubernetes else "")
-    if fails > waits:
-        with pytest.raises(StorageError, match="there are no credentials"):
-            open_storage(parse_storage("gcs://bucket"))
+    url = f"gcs://bucket/p?endpoint={machine.endpoint}"
+    if is_in_kubernetes:
+        storage, clock = retrying(url)
+        assert (storage.stat("x"), len(clock.slept)) == (None, 2)
     else:
-        open_storage(parse_storage("gcs://bucket")).close()
-    assert len(slept) == waits
+        with pytest.raises(StorageError, match="there are no credentials"):
+            retrying(url)
 
 
 @pytest.mark.parametrize("status", [200, 401, 403])
