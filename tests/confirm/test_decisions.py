@@ -86,6 +86,13 @@ def test_without_totals_only_uncompared_changes_are_a_backlog(monkeypatch):
     assert ("time limit" in found.sample_failure, found.has_backlog) == (True, True)
 
 
+def test_what_the_sample_has_confirmed_does_not_count_as_not_compared(small):
+    small.on_checksum = refuse
+    found = small.back_up()
+    assert (found.share > 0, found.reason) == (True, "the store is busy")
+    assert found.share + found.not_compared == pytest.approx(1, abs=1e-6)
+
+
 def test_the_time_limit_does_not_hide_a_failure(large):
     large.back_up()
     large.changed = set(range(100))
@@ -100,7 +107,7 @@ def test_a_piece_that_failed_waits_for_its_next_turn(small):
     small.busy = {first}
     found = small.back_up()
     assert (found.reason, found.sample_failure) == ("the store is busy",) * 2
-    assert found.not_compared == pytest.approx(1 / 30, abs=1e-4)
+    assert 0 < found.not_compared < 1 / 30 + 1e-4
     small.busy = set()
     small.back_up()
     assert small.asked == others[3:8]

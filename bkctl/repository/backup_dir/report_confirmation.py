@@ -19,7 +19,8 @@ class Confirmation(Struct, frozen=True):
 
     - `share`: the part of the chain's data that TiKV has confirmed, from 0 to 1.
     - `changes_share`: the same for an incremental backup's changes; None if it is not recorded.
-    - `not_compared`, `reason`: the part that was due but could not be compared, and why.
+    - `not_compared`, `reason`: the part of the chain's data that was due but could not be compared,
+      and why. It does not overlap `share`.
     - `difference`: describes the wrong data that the backup has, or is empty.
     - `is_undecided`: whether that data only may be wrong.
     - `repaired`: the number of key ranges that a second scan has corrected.

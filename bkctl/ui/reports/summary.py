@@ -46,7 +46,9 @@ def print_figures(page: Page, report: Report) -> None:
         facts = (
             f"confirmed {shares} in {format_duration(found.seconds)}",
             f"sampled {format_count(found.sampled_pairs, 'pair')}" if found.sampled_pairs else "",
-            f"{format_share(found.not_compared)} not compared" if found.not_compared else "",
+            f"{format_share(found.not_compared)} of {of} not compared"
+            if found.not_compared
+            else "",
             found.difference,
         )
         page.line(f"  TiKV    {'; '.join(filter(None, facts))}")
