@@ -161,3 +161,11 @@ def test_keys_are_a_list_in_the_configuration(site, tmp_path, monkeypatch):
     config = tmp_path / "bkctl.toml"
     config.write_text(f'crypter.method = "aes256-ctr"\ncrypter.key-file = {files}\n')
     assert [site.run("scan", e, "--config", config).code for e in ("mon", "thu")] == [0, 0]
+
+
+@pytest.mark.parametrize(("method", "digits"), [("aes128-ctr", 32), ("aes256-ctr", 64)])
+def test_two_keys_in_one_file_are_explained(site, tmp_path, method, digits):
+    (file := tmp_path / "both.key").write_text(f"{'1' * digits}\n{'2' * digits}\n")
+    done = site.run("scan", "mon", "--crypter.method", method, "--crypter.key-file", file)
+    assert (done.code, "2 encryption keys; put each into its own file" in done.stderr) == (2, True)
+    assert "1" * digits not in done.stderr

@@ -226,7 +226,7 @@ def make_cipher(
         raise UsageError(
             f"{method} requires exactly one key; specify either --crypter.key or --crypter.key-file"
         )
-    return Cipher(method, read_key("--crypter.key", key, key_file, warn))
+    return Cipher(method, read_key("--crypter.key", key, key_file, warn, KEY_SIZES[method]))
 
 
 def with_other_keys(
@@ -252,14 +252,24 @@ def with_other_keys(
 
 
 def read_key(
-    option: str, key: str | None, key_file: Path | None, warn: Callable[[str], None]
+    option: str, key: str | None, key_file: Path | None, warn: Callable[[str], None], size: int = 32
 ) -> bytes:
     """Decode a hexadecimal key, which is the value of `option` or the content of `option`-file.
 
-    Raises UsageError if the key is invalid; its message never contains the key.
+    Raises UsageError if the key is invalid, or if there are several that exceed `size` bytes. Its
+    message never contains the key.
     """
     where = option if key_file is None else f"{option}-file {key_file}"
     text = key if key is not None else _read_key_file(key_file or Path(), where, warn)
+    sizes = [len(each) / 2 for each in text.replace(",", " ").split()]
+    if len(sizes) > 1 and sum(sizes) > size and set(sizes) <= set(KEY_SIZES.values()):
+        how = (
+            "put each into its own file, and repeat --crypter.key-file, or set crypter.key-file = "
+            '["new.key", "old.key"]'
+            if option == "--crypter.key"
+            else "specify only one"
+        )
+        raise UsageError(f"{where}: there are {len(sizes)} encryption keys; {how}")
     try:
         return bytes.fromhex(text.strip())
     except ValueError:

@@ -52,7 +52,12 @@ _EMERGENCY_COMMANDS = frozenset(
 )
 # These paths are on this machine, also with --topology.
 _LOCAL_PATHS = frozenset(
-    {"ca", "cert", "crypter_key_file", "html", "key", "log_file", "metrics_file", "to"}
+    {"ca", "cert", "html", "key", "log_file", "metrics_file", "to"}
+    | {"crypter_key_file", "log_crypter_key_file", "log_master_key"}
+)
+_SET_TWICE = (
+    "set each option once, with a list for several values, as in crypter.key-file = "
+    '["new.key", "old.key"]. Beside log = …, quote a longer name, as in "log.crypter.key-file" = …'
 )
 _HOOKS = {"on_success", "on_failure"}
 # This environment variable is set for hooks, and so for any bkctl that a hook starts.
@@ -273,9 +278,10 @@ def _read(path: Path) -> dict[str, Any]:
             f"{path}: the configuration file is not UTF-8, which TOML requires; save it as UTF-8"
         ) from None
     except ValueError as e:
+        is_repeated = str(e).startswith("Cannot overwrite a value")
+        remedy = _SET_TWICE if is_repeated else "correct the file, or specify another with --config"
         raise UsageError(
-            f"{path}: the configuration file is not valid TOML: {e}; correct the file, or specify "
-            "another with --config"
+            f"{path}: the configuration file is not valid TOML: {e}; {remedy}"
         ) from None
     except RecursionError:
         raise UsageError(
@@ -370,19 +376,17 @@ def _options_for_key(key: str, value: object, commands: Iterable[dict[str, Any]]
 
 
 def _groups(known: dict[str, Any]) -> set[str]:
-    """Return the prefixes of dotted option names, such as `crypter` for `crypter.key`."""
-    return {name.split(".")[0] for name in known if "." in name}
+    """Return the prefixes of dotted option names, such as `log` and `log.crypter`."""
+    return {name[: dot.start()] for name in known for dot in re.finditer(r"\.", name)}
 
 
-def _flat(table: dict[str, Any], known: dict[str, Any]) -> dict[str, Any]:
-    """Flatten nested TOML tables into dotted option names, such as `crypter.key`."""
-    groups = _groups(known)
+def _flat(table: dict[str, Any], known: dict[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Flatten nested TOML tables into dotted option names, such as `log.crypter.key`."""
     flat: dict[str, Any] = {}
     for key, value in table.items():
-        if isinstance(value, dict) and key in groups:
-            flat |= {f"{key}.{inner}": setting for inner, setting in value.items()}
-        else:
-            flat[key] = value
+        name = prefix + key
+        is_group = isinstance(value, dict) and name in _groups(known)
+        flat |= _flat(value, known, f"{name}.") if is_group else {name: value}
     return flat
 
 

@@ -111,6 +111,9 @@ def test_options_of_other_commands_are_ignored() -> None:
         ("region-map = true\n", "region-map must be a string or a number"),
         ("region-map = ['10.json']\n", "region-map must be a string or a number"),
         ("region-map = \n", "not valid TOML: "),
+        ("log.crypter.keyfile = 'k'\n", "did you mean log.crypter.key-file?"),
+        ("crypter.key-file = 'a'\ncrypter.key-file = 'b'\n", '= ["new.key", "old.key"]'),
+        ("log = 'a'\nlog.crypter.key-file = 'b'\n", '"log.crypter.key-file" ='),
     ],
 )
 def test_a_mistake_in_the_file_names_file_and_key(text: str, what: str) -> None:
@@ -136,6 +139,23 @@ def test_a_mistake_in_the_file_names_file_and_key(text: str, what: str) -> None:
 )
 def test_deep_nesting_and_huge_numbers_are_refused(text: str, what: str) -> None:
     assert what in refused(text)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "log.crypter.key-file = '~/absent'",
+        "'log.crypter.key-file' = '~/absent'",
+        "[log.crypter]\nkey_file = '~/absent'",
+        "[export]\nlog.crypter.key-file = '~/absent'",
+    ],
+)
+def test_a_name_may_have_several_dots(setting: str, tmp_path: Path) -> None:
+    Path("bkctl.toml").write_text(f"region-map = '10.json'\n{setting}\n")
+    assert planned("ranges") == [10]
+    words = "export", "--storage", tmp_path / "repo", "--log", tmp_path / "log", "--to", "out"
+    done = bkctl(*words, env={"HOME": str(tmp_path)})
+    assert f"--log.crypter.key-file {tmp_path}/absent: cannot be read" in done.stderr
 
 
 def test_dots_in_a_string_do_not_count_as_nesting(tmp_path: Path) -> None:
