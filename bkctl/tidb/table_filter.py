@@ -56,8 +56,9 @@ class _Rule(Struct, frozen=True):
 class TableFilter(Struct, frozen=True):
     """A parsed `--filter` that selects tables; `texts` are the rules as the user wrote them.
 
-    `on_unused` is called with a warning if `check_used` finds rules that match no table. The
-    callback is not passed on to worker processes.
+    `on_unused` is called with a warning if `check_used` finds rules that match no table. With
+    `on_skipped`, `select_tables` leaves out a restore's temporary tables, and calls it with a
+    warning. The callbacks are not passed on to worker processes.
     """
 
     rules: tuple[_Rule, ...]
@@ -65,6 +66,7 @@ class TableFilter(Struct, frozen=True):
     on_unused: Callable[[str], None] | None = None
     partitions: tuple[str, ...] = ()
     """The lower-case names of the only partitions to read in each table, or none for all."""
+    on_skipped: Callable[[str], None] | None = None
 
     def __reduce__(self) -> tuple[type[TableFilter], tuple[object, ...]]:
         return TableFilter, (self.rules, self.texts, None, self.partitions)
@@ -130,6 +132,10 @@ class TableFilter(Struct, frozen=True):
     def names(self, database: str, table: str) -> bool:
         """Return whether an include rule has a table's exact name, which needs no quotes."""
         return any(e.takes and e.normal == f"{database}.{table}".lower() for e in self.rules)
+
+    def mentions(self, word: str, database: str, table: str) -> bool:
+        """Return whether an include rule that matches a table contains a lower-case `word`."""
+        return any(e.takes and word in e.normal and e.fits(database, table) for e in self.rules)
 
     def includes(self, other: TableFilter) -> bool:
         """Return whether the rules prove that this filter selects every table that `other` does."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec.structs import replace
@@ -66,7 +67,8 @@ def table_filter(rules: list[str] | None, *, is_strict: bool = False) -> TableFi
         return None
     from bkctl.tidb.table_filter import TableFilter
 
-    return TableFilter.parse(rules, _refuse if is_strict else _warn)
+    skipped = partial(log.tell_once, event="skipped_tables")
+    return replace(TableFilter.parse(rules, _refuse if is_strict else _warn), on_skipped=skipped)
 
 
 def _warn(message: str) -> None:

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.codec.proto import backup_pb2
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
@@ -88,8 +90,9 @@ def keys_to_back_up(schemas: SchemaReader, wanted: TableFilter) -> KeySet:
     """Return the keys that a backup with the table filter `wanted` must contain.
 
     These are the keys of the selected tables, of mysql.tidb and of the import jobs, and all TiDB
-    meta keys.
+    meta keys. A restore's temporary tables are included, because they become the real ones.
     """
+    wanted = replace(wanted, on_skipped=None)
     databases = (each.name for each in schemas.databases)
     keys = keys_of_tables(schemas.all_tables(Needed.for_filter(wanted)), wanted, databases)
     settings = TableFilter.parse(["mysql.tidb", JOB_TABLE])
