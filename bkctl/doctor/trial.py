@@ -46,7 +46,7 @@ from bkctl.source.stores import StoreSource, holding_gc, opened_stores
 from bkctl.storage.url import StorageSpec, open_storage
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.schema.table_names import TableNames
-from bkctl.verdict.decision import finished_code
+from bkctl.verdict.outcome import finished_code
 from bkctl.verify.rows.report import RowReport
 from bkctl.verify.rows.stores import FirstPass, lacks_schemas
 

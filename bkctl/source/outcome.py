@@ -15,12 +15,11 @@ from bkctl.codec.tso import IN_FLIGHT, compose, format_ts, is_in_future
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.regions.check import NOT_LEADER, REGION_NOT_FOUND
-from bkctl.repository.backup_dir.report import NoteKind, RangeError, Report
+from bkctl.repository.backup_dir.report import NoteKind, RangeError
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys, disjoint_lost_keys
 from bkctl.source.plan.absent_stores import absent_store_notes, unmapped_minority
 from bkctl.source.results import RunResult
 from bkctl.user_data import unmarked
-from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.source.model.context import Reading, ReadPlan
@@ -114,20 +113,6 @@ def refusal_outcome(reading: Reading, read: ReadPlan) -> ScanOutcome:
     """Return the outcome of a plan that is not scanned, because the stores lack required keys."""
     outcome = outcome_of(reading, read, RunResult(failures=list(read.refused)))
     return replace(outcome, errors=(*uncovered_to_errors(outcome.uncovered), *outcome.errors))
-
-
-def exit_code_of_published(report: Report, *, ends_by_clock: bool) -> int:
-    """Return the exit code of a published backup.
-
-    `ends_by_clock` says that the end timestamp is relative to the clock, and not one that the user
-    has specified. A slow clock then costs the backup commits that the user expects in it.
-    """
-    by_clock = NoteKind.LATER_COMMITS, NoteKind.LATER_WRITES
-    lacks_commits = any(map(report.noted, by_clock if ends_by_clock else [NoteKind.FUTURE_END]))
-    return finished_code(
-        is_partial=report.is_damaged or lacks_commits,
-        has_minority=bool(report.minority),
-    )
 
 
 def failures_to_errors(failures: Iterable[RangeFailure]) -> tuple[RangeError, ...]:

@@ -1,4 +1,4 @@
-"""Decide what a command may do with the data that it reads, and derive its exit code.
+"""Decide what a command may do with the data that it reads, and derive its outcome.
 
     level of a notice    get, scan    other reads    --as-new, undo --apply
     ROUTINE, WARNING     0            0              0
@@ -21,8 +21,8 @@ from bkctl.errors import Advice, BkctlError
 from bkctl.keys import ALL_KEYS, KeySet
 from bkctl.verdict.kinds import Flag, Level, Overrule, WayOut
 from bkctl.verdict.notice import Message, Notice, level_of
+from bkctl.verdict.outcome import OK, Outcome, finished_code
 
-_NO_QUORUM, _PARTIAL = 7, 8
 _AT_RISK = "any correct live rows that this data lacks or contradicts"
 _DOUBTFUL = frozenset({Level.LEFT_OUT, Level.SUSPECTED, Level.WRONG, Level.FORGED})
 
@@ -40,16 +40,6 @@ _REFUSED = {
     Use.DELIVER: {Level.FORGED, Level.WRONG},
     Use.OVERWRITE: {Level.FORGED, Level.WRONG, Level.SUSPECTED},
 }
-
-
-def finished_code(*, is_partial: bool, has_minority: bool = False) -> int:
-    """Return the exit code of work that has finished."""
-    return _PARTIAL if is_partial else _NO_QUORUM if has_minority else 0
-
-
-def is_finished(code: int) -> bool:
-    """Return whether a command that exits with `code` has delivered its result."""
-    return code in (0, _NO_QUORUM, _PARTIAL)
 
 
 def is_doubt(message: Message) -> bool:
@@ -85,6 +75,7 @@ class Verdict:
         self.minority: set[int] = set()
         """The IDs of the Regions that were read without a quorum."""
         self._doubts: dict[str, None] = {}
+        self._own, self._is_partial, self._has_minority = OK, False, False
 
     def allows(self, option: WayOut) -> bool:
         """Return whether the user has passed `option`."""
@@ -137,13 +128,22 @@ class Verdict:
             raise type(refusal)(message).advising(way_out(kind))
         self.overruled[kind, str(refusal)] = None
 
-    def exit_code(self, code: int = 0) -> int:
-        """Return the exit code of a run that would otherwise end with `code`."""
-        if not is_finished(code):
-            return code
-        return finished_code(
-            is_partial=code == _PARTIAL or bool(self._doubts or self.overruled),
-            has_minority=code == _NO_QUORUM
+    def finish(
+        self, own: Outcome = OK, *, is_partial: bool = False, has_minority: bool = False
+    ) -> Outcome:
+        """Record the result of the command's own work, and return the run's outcome.
+
+        That result `is_partial` if it lacks something or needs the user's attention, and
+        `has_minority` if Regions had no quorum. The exit code of a failure always remains.
+        """
+        self._own, self._is_partial, self._has_minority = own, is_partial, has_minority
+        return own.ending_with(self.exit_code())
+
+    def exit_code(self) -> int:
+        """Return the exit code of the run, unless an error ends it."""
+        return self._own.code or finished_code(
+            is_partial=self._is_partial or bool(self._doubts or self.overruled),
+            has_minority=self._has_minority
             or any(each.level is Level.NO_QUORUM for each in self.notices),
         )
 

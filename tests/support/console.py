@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -47,6 +48,8 @@ def bkctl(*args: object, env: dict[str, str] | None = None) -> Outcome:
     unexpected = result.exception
     if unexpected is not None and not isinstance(unexpected, SystemExit):
         raise unexpected
+    is_ok = re.search(r'^  "status": "ok",?$', result.stdout, re.MULTILINE)
+    assert not (is_ok and result.exit_code), f"the status is ok, with exit code {result.exit_code}"
     return Outcome(result.exit_code, result.stdout, result.stderr)
 
 

@@ -134,7 +134,11 @@ class Scene:
         return ">".join(map(str, codes)), done
 
     def read(self, command: str, *words: object) -> tuple[str, Outcome]:
-        return self.run(command, *self.backup, *self.source, *self.at, *words)
+        """Run a reading command, and check that its JSON status fits its exit code."""
+        codes, done = self.run(command, *self.backup, *self.source, *self.at, *words, "--json")
+        if command != "scan" and done.code in _FINISHED and "--dry-run" not in words:
+            assert done.document["status"] == ("partial" if done.code else "ok")
+        return codes, done
 
 
 type Rows = dict[int, str]
@@ -171,7 +175,7 @@ def get(scene: Scene):
 
 def scan(scene: Scene):
     keys = "--start-key", scene.key(0).hex(), "--end-key", scene.key(99).hex()
-    codes, done = scene.read("scan", *keys, "--json")
+    codes, done = scene.read("scan", *keys)
     pairs = done.document["pairs"] if codes[-1] in "0378" else []
     return codes, _rows_in({bytes.fromhex(e["key"]): bytes.fromhex(e["value"]) for e in pairs})
 

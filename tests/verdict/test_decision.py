@@ -11,6 +11,7 @@ from bkctl.keys import KeyRange, KeySet
 from bkctl.verdict.decision import Use, Verdict
 from bkctl.verdict.kinds import Flag, Kind, Overrule
 from bkctl.verdict.notice import Notice, routine
+from bkctl.verdict.outcome import DAMAGED, OK, PLANNED
 
 A, B = (KeySet.of([KeyRange(key, key + b"\0")]) for key in (b"a", b"b"))
 GAP = Notice(Kind.LOG_GAP, {"reason": "a gap"}, A)
@@ -61,8 +62,24 @@ def test_only_the_named_kind_is_overruled():
     for _ in range(2):
         verdict.refuse(Overrule.CHANGEFEED, UsageError("missed"), "Use --tidb")
     assert verdict.fields() == {"overruled": [{"kind": "changefeed", "reason": "missed"}]}
-    assert [verdict.exit_code(code) for code in (0, 1, 5, 7)] == [8, 1, 5, 8]
+    assert verdict.finish() == verdict.finish(has_minority=True) == ("partial", 8)
+    assert verdict.finish(PLANNED) == ("planned", 8)
+    assert verdict.finish(DAMAGED) == ("damaged", 5)
 
 
 def test_a_notice_can_come_from_a_worker():
     assert pickle.loads(pickle.dumps(GAP)) == GAP
+
+
+@pytest.mark.parametrize(
+    ("code", "status"), [(0, "ok"), (1, "failed"), (5, "failed"), (7, "partial"), (8, "partial")]
+)
+def test_only_exit_code_0_has_the_status_ok(code, status):
+    assert Verdict().finish(OK.ending_with(code)) == (status, code)
+
+
+def test_a_result_sets_the_outcome_without_a_notice():
+    assert Verdict().finish() == ("ok", 0)
+    assert Verdict().finish(has_minority=True) == ("partial", 7)
+    (verdict := Verdict()).finish(is_partial=True, has_minority=True)
+    assert verdict.exit_code() == 8

@@ -16,25 +16,20 @@ from bkctl.backup.plaintext import check_encrypted_store
 from bkctl.backup.publish.report import failed_report
 from bkctl.backup.request import BackupRequest
 from bkctl.commands.backup.cost import with_cost
+from bkctl.commands.backup.ending import failure_of, finish_backup
 from bkctl.commands.backup.log import load_report_table_names, log_ending, log_resumable
 from bkctl.commands.backup.options import BackupOptions
-from bkctl.commands.backup.seal import (
-    RANGES_FAILED,
-    exit_code_of_errors,
-    exit_code_of_seal,
-    report_outcome,
-)
+from bkctl.commands.backup.seal import report_outcome
 from bkctl.commands.framework.declare import notify
 from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.signals import Stop, stop_on_signal
 from bkctl.commands.runtime.verdict import current_verdict
-from bkctl.errors import BkctlError, CancelledError, UsageError
+from bkctl.errors import BkctlError, CancelledError, RangesFailedError, UsageError
 from bkctl.process.events import Listener
 from bkctl.repository.backup_dir.report import Report
 from bkctl.source.locks import Timeout
-from bkctl.source.outcome import exit_code_of_published
 from bkctl.source.workers import Executor
 from bkctl.store.datadir.layout import is_encrypted
 from bkctl.ui.progress.listeners import make_listener
@@ -43,29 +38,30 @@ from bkctl.ui.reports.summary import print_figures, print_outcome, print_window
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.outcome import Outcome
 
 _ROUND_WAIT = "5m"
-_DIFFERS = 5
 
 
 def run_backup(
     request: BackupRequest, executor: Executor, options: BackupOptions, watch: OutcomeReporter
 ) -> None:
-    """Take a backup, print its report, and exit with a nonzero code if it is incomplete."""
+    """Take a backup, settle its outcome, and print its report."""
     with _running("backup", request, options, watch) as (listener, stop):
         report = take_backup(request, listener, stop.is_asked, executor, notify)
         report = watch.report = with_cost(report, watch.downloads.size)
     if (report.errors or report.uncovered or report.is_damaged) and not request.scope.is_raw:
         load_report_table_names(report, request.storage, request.cipher)
+    status = finish_backup(report, ends_by_clock=options.window.ends_by_clock).status
     if options.output.json:
-        print_json(report_document(report))
+        print_json(report_document(report) | {"status": status})
     else:
         _print_summary(report)
     log_ending(report, salvages=request.skips_damaged)
     log_resumable(report)
-    _end_if_unfinished(report, stop)
-    _end_if_different(report)
-    _end_with(exit_code_of_published(report, ends_by_clock=options.window.ends_by_clock))
+    if report.status == "cancelled":
+        raise CancelledError(stop.signum)
+    _log_difference(report)
 
 
 def run_part(
@@ -107,15 +103,20 @@ def _run_share(
     with _running("part of a backup", request, options, watch) as (listener, stop):
         outcome = take_store_backup(request, listener, stop.is_asked, notify, timeout)
         report = watch.report = with_cost(outcome.report, watch.downloads.size)
+    own = failure_of(report) if report.errors else Outcome(report.status)
+    if has_timed_out := timeout is not None and not outcome.is_elected and not own.code:
+        own = own.ending_with(RangesFailedError.exit_code)
+    status = current_verdict().finish(own).status
     if options.output.json:
-        print_json({**report.to_json_dict(), "left": list(outcome.left)})
+        print_json({**report.to_json_dict(), "status": status, "left": list(outcome.left)})
     else:
         _print_part_summary(report)
     for line in outcome.left:
         log.info("left", line)
     log_ending(report, is_part=True)
-    _end_if_unfinished(report, stop)
-    if timeout is not None and not outcome.is_elected:
+    if report.status == "cancelled":
+        raise CancelledError(stop.signum)
+    if has_timed_out:
         log.warning(
             "wait",
             (
@@ -124,7 +125,6 @@ def _run_share(
                 "then repeat this command"
             ),
         )
-        raise typer.Exit(RANGES_FAILED)
 
 
 def _run_round(
@@ -144,7 +144,8 @@ def _run_round(
         cost = None if outcome.own is None else outcome.own.report.cost
         report = replace(outcome.sealing.report, cost=cost)
         report = watch.report = with_cost(report, watch.downloads.size)
-        report_outcome(replace(outcome.sealing, report=report), as_json=options.output.json)
+        sealing = replace(outcome.sealing, report=report)
+        report_outcome(sealing, as_json=options.output.json, ends_by_clock=True)
     else:
         assert outcome.sealed is not None
         report = outcome.sealed
@@ -155,8 +156,9 @@ def _run_round(
             own = replace(own, confirmation=report.confirmation)
             own = watch.report = with_cost(own, watch.downloads.size)
         watch.is_skipped = outcome.is_late
+        status = finish_backup(report, ends_by_clock=True).status
         if options.output.json:
-            print_json({**own.to_json_dict(), "left": [], "sealed": True})
+            print_json({**own.to_json_dict(), "status": status, "left": [], "sealed": True})
         elif own is not report:
             _print_part_summary(own, "and another store has sealed the backup")
         if own is not report:
@@ -169,8 +171,7 @@ def _run_round(
             notify(message)
         elif own is report:
             log.info("notice", f"another store has sealed backup {report.name}")
-    _end_if_different(report)
-    _end_with(exit_code_of_seal(report, ends_by_clock=True))
+    _log_difference(report)
 
 
 @contextlib.contextmanager
@@ -216,20 +217,7 @@ def _running(
             raise error from None
 
 
-def _end_with(code: int) -> None:
-    """Raise the run's final exit code, unless it is 0, so that the hooks and metrics get it too."""
-    if code := current_verdict().exit_code(code):
-        raise typer.Exit(code)
-
-
-def _end_if_unfinished(report: Report, stop: Stop) -> None:
-    if report.status == "cancelled":
-        raise CancelledError(stop.signum)
-    if report.errors:
-        raise typer.Exit(exit_code_of_errors(report))
-
-
-def _end_if_different(report: Report) -> None:
+def _log_difference(report: Report) -> None:
     if report.difference:
         log.error(
             "difference",
@@ -237,7 +225,6 @@ def _end_if_different(report: Report) -> None:
             "be a full one. Run bkctl doctor on the cluster; if its replicas agree, take a backup "
             "with br, and report a bug in bkctl",
         )
-        raise typer.Exit(_DIFFERS)
 
 
 def _print_summary(report: Report) -> None:

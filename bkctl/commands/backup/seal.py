@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from bkctl.commands.backup.ending import finish_backup
 from bkctl.commands.backup.log import log_ending
 from bkctl.commands.framework import declare as options
 from bkctl.commands.options.encryption import Encryption
@@ -47,7 +48,6 @@ of transaction locks; 6 a per-store backup or another run is still in progress;
 129/130/143 interrupted.
 """
 
-RANGES_FAILED, _KEYS_LOCKED = 3, 4
 
 Name = Annotated[
     str,
@@ -85,33 +85,17 @@ def seal(
             )
         watch.report = outcome.report
         report_outcome(outcome, as_json=output.json)
-        if code := exit_code_of_seal(outcome.report, ends_by_clock=False):
-            raise typer.Exit(code)
 
 
-def exit_code_of_errors(report: Report) -> int:
-    """Return the exit code of a backup in which key ranges have failed."""
-    kinds = {error.kind for error in report.errors}
-    return _KEYS_LOCKED if kinds == {"key_is_locked"} else RANGES_FAILED
-
-
-def exit_code_of_seal(report: Report, *, ends_by_clock: bool) -> int:
-    """Return the exit code for the report of an attempt to publish a `--part` backup."""
-    from bkctl.source.outcome import exit_code_of_published
-
-    if report.status != "ok":
-        return exit_code_of_errors(report)
-    return exit_code_of_published(report, ends_by_clock=ends_by_clock)
-
-
-def report_outcome(outcome: SealOutcome, *, as_json: bool) -> None:
-    """Print and log the result of an attempt to publish a `--part` backup."""
+def report_outcome(outcome: SealOutcome, *, as_json: bool, ends_by_clock: bool = False) -> None:
+    """Settle, print and log the result of an attempt to publish a `--part` backup."""
     from bkctl.commands.backup.part_advice import describe_run
 
     report = outcome.report
     remedies = [describe_run(run, report.storage, report.name) for run in outcome.remedies]
+    status = finish_backup(report, ends_by_clock=ends_by_clock).status
     if as_json:
-        print_json({**report.to_json_dict(), "remedies": remedies})
+        print_json({**report.to_json_dict(), "status": status, "remedies": remedies})
     else:
         _print(report)
     log_ending(report)

@@ -32,7 +32,7 @@ from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, remote_workers, with_tiup_certificates
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.advice import advised_command
-from bkctl.commands.runtime.command_reporting import record_result
+from bkctl.commands.runtime.command_reporting import finish, record_result
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.store_groups import values_for_stores
@@ -41,6 +41,7 @@ from bkctl.process.phases import phase
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
 from bkctl.verdict.notice import routine
+from bkctl.verdict.outcome import DAMAGED, OK, Outcome
 
 if TYPE_CHECKING:
     from bkctl.doctor.diagnosis import Diagnosis, Rescue
@@ -79,7 +80,6 @@ temporary space; 2 invalid option, or no permission to read a store; 5 a store i
 damaged or cannot be opened, replicas differ, rows and indexes disagree, or the
 stores lack data or a Raft quorum; 129/130/143 interrupted.
 """
-_FOUND_DAMAGE = 5
 _UNREACHABLE = "its host cannot be reached"
 
 
@@ -227,7 +227,7 @@ def doctor(
     if outdated and (values := values_for_stores(ctx, outdated, paths)):
         commands = replace(commands, for_outdated=advised_command(ctx, Advice("", values)))
     naming.use(diagnosis.trial.names)
-    document = diagnosis_document(diagnosis, commands, restart)
+    document = finish(diagnosis_document(diagnosis, commands, restart), _own_outcome(diagnosis))
     record_result(
         document, errors=diagnosis_failures(diagnosis), findings=diagnosis_finding_counts(diagnosis)
     )
@@ -235,12 +235,18 @@ def doctor(
         print_json(document)
     else:
         print_diagnosis(Page.of_stdout(), diagnosis, commands, restart)
+
+
+def _own_outcome(diagnosis: Diagnosis) -> Outcome:
     if diagnosis.is_only_denied:
-        raise typer.Exit(AccessError.exit_code)
-    if not diagnosis.is_well or diagnosis.trial.row_findings:
-        raise typer.Exit(_FOUND_DAMAGE)
-    if diagnosis.trial.check_errors:
-        raise typer.Exit(BkctlError.exit_code)
+        return Outcome("denied", AccessError.exit_code)
+    if diagnosis.rescue is None and not diagnosis.awaits_access:
+        return Outcome("unsalvageable", DAMAGED.code)
+    if not diagnosis.is_well:
+        return DAMAGED
+    if diagnosis.trial.row_findings:
+        return Outcome("inconsistent", DAMAGED.code)
+    return OK.ending_with(BkctlError.exit_code) if diagnosis.trial.check_errors else OK
 
 
 def _usable_tls(ctx: typer.Context, tls: TlsOptions) -> TlsOptions:

@@ -14,16 +14,16 @@ from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import notify
 from bkctl.commands.framework.unused_options import warn_of_unused
 from bkctl.commands.runtime import command_reporting as tasks
-from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import CancelledError, UsageError
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 from bkctl.user_data import private
-from bkctl.verdict.decision import finished_code
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice
+from bkctl.verdict.outcome import OK, PARTIAL, PLANNED
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
@@ -79,16 +79,13 @@ def export_accounts(
     verdict.admit(_missing_groups(selection))
     if contents.minority and not contents.backups:  # The gate has warned of a backup.
         verdict.admit([Notice(Kind.STORES_WITHOUT_QUORUM)])
-    is_partial = verdict.exit_code() == finished_code(is_partial=True)
-    texts = account_files(selection, is_partial=is_partial)
+    texts = account_files(selection, is_partial=verdict.exit_code() == PARTIAL)
     if not options.dry_run:
         write_texts(request, contents, destination, texts, started_at, notify)
     names, end_ts = [private(e.name) for e in selection.accounts], contents.source.scope.end_ts
     size = sum(len(each.encode()) for each in texts.values())
-    document = verdict.fields() | cross_check_fields()
-    document |= {
+    fields = {
         "to": str(request.to),
-        "status": "planned" if options.dry_run else "partial" if is_partial else "ok",
         "end_ts": end_ts,
         "format": "sql",
         "backups": list(contents.backups),
@@ -98,6 +95,7 @@ def export_accounts(
         "minority": list(contents.minority),
         "seconds": round(time.time() - started_at, 3),
     }
+    document = tasks.finish(fields, PLANNED if options.dry_run else OK)
     tasks.record_result(document, files=len(texts), size=size)
     if options.output.json:
         print_json(document)

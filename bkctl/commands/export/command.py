@@ -22,7 +22,7 @@ from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.advice import advised_command
 from bkctl.commands.runtime.backup_hosts import reading_hosts
-from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.commands.runtime.signals import stop_on_signal
@@ -41,8 +41,8 @@ from bkctl.ui.reports.exports import export_document, print_export
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.output import Page, print_json
-from bkctl.verdict.decision import finished_code
 from bkctl.verdict.kinds import Flag
+from bkctl.verdict.outcome import OK, PLANNED, Outcome
 
 if TYPE_CHECKING:
     from bkctl.commands.runtime.signals import Stop
@@ -147,8 +147,6 @@ def export(ctx: typer.Context, *, options: ExportOptions) -> None:
             stop.signum, "to continue the export, run the same command with --resume"
         )
     _advise(ctx, ctx.params["to"], report)
-    if code := exit_code(report):
-        raise typer.Exit(code)
 
 
 def _reading_hosts(
@@ -193,19 +191,17 @@ def _write(
     return report
 
 
-def exit_code(report: ExportReport) -> int:
-    """Return the exit code of `bkctl export`, which is 0 if the export is complete.
-
-    Any other code indicates the kind of failure or missing data in `report`.
-    """
-    kinds = {failure.kind for failure in report.failures}
+def _own_outcome(report: ExportReport) -> Outcome:
+    """Return whether the export has run to its end, or else the kind of its failure."""
+    if report.is_cancelled:
+        return Outcome("cancelled")
+    own = PLANNED if report.is_planned else OK
+    if not (kinds := {failure.kind for failure in report.failures}):
+        return own
     if kinds == {KeyIsLockedError.kind}:
-        return KeyIsLockedError.exit_code
-    if kinds:
-        is_damaged = CorruptionError.kind in kinds and report.backups
-        return (DamagedBackupError if is_damaged else RangesFailedError).exit_code
-    is_partial = bool(report.damaged or report.left_out or report.unfinished)
-    return finished_code(is_partial=is_partial, has_minority=bool(report.minority))
+        return own.ending_with(KeyIsLockedError.exit_code)
+    is_damaged = CorruptionError.kind in kinds and report.backups
+    return own.ending_with((DamagedBackupError if is_damaged else RangesFailedError).exit_code)
 
 
 def _advise(ctx: typer.Context, to: str, report: ExportReport) -> None:
@@ -227,7 +223,12 @@ def _advise(ctx: typer.Context, to: str, report: ExportReport) -> None:
 def print_report(report: ExportReport, *, as_json: bool) -> None:
     """Print an export's result or plan, log its warnings, and record it for hooks and metrics."""
     _warn(report)
-    document = current_verdict().fields() | export_document(report) | cross_check_fields()
+    document = tasks.finish(
+        export_document(report),
+        _own_outcome(report),
+        is_partial=bool(report.damaged or report.left_out or report.unfinished),
+        has_minority=bool(report.minority),
+    )
     tasks.record_result(
         document,
         files=sum(table.files for table in report.tables),

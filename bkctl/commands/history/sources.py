@@ -25,8 +25,7 @@ from bkctl.commands.options.store_choice import overridden_options, with_default
 from bkctl.commands.options.time_range import check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
-from bkctl.commands.runtime.cross_check import keep_cross_check
-from bkctl.commands.runtime.verdict import current_gate, current_verdict
+from bkctl.commands.runtime.verdict import current_gate, current_verdict, knowledge
 from bkctl.errors import Advice, BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.omissions import Omissions
 from bkctl.history.sources.safe_point import OLDER_SOURCES, STOP_GC, Collected
@@ -479,7 +478,7 @@ def _log_history(
             verdict=current_verdict(),
         )
         earlier = stack.enter_context(opened)
-        keep_cross_check(lambda: earlier.cross_check)
+        knowledge().cross_check = lambda: earlier.cross_check
         yield earlier if later is None else JoinedHistory(earlier, later)
 
 

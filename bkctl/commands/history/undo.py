@@ -37,7 +37,6 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page
 from bkctl.user_data import private
-from bkctl.verdict.decision import finished_code
 
 if TYPE_CHECKING:
     from bkctl.history.model import History
@@ -198,8 +197,7 @@ def undo(
             is_uncertain=is_uncertain,
         )
         is_incomplete = is_uncertain or not plan.is_exact or bool(plan.remaining)
-        if code := finished_code(is_partial=is_incomplete):
-            raise typer.Exit(code)
+        current_verdict().finish(is_partial=is_incomplete)
 
 
 def _report(

@@ -28,7 +28,6 @@ from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal import table_names as naming
 from bkctl.ui.terminal.keys import describe_key
 from bkctl.ui.terminal.output import Page, print_json
-from bkctl.verdict.decision import finished_code
 from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
@@ -231,7 +230,7 @@ def exit_code(*, is_partial: bool, is_covered: bool) -> int:
     verdict = current_verdict()
     if not (is_partial or is_covered or verdict.allows(Flag.ALLOW_GAPS)):
         return NOT_COVERED
-    return verdict.exit_code(finished_code(is_partial=is_partial or not is_covered))
+    return verdict.finish(is_partial=is_partial or not is_covered).code
 
 
 def check_choice(backup: str | None, at: int | None, log_backup: LogOptions) -> None:

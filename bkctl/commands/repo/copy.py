@@ -18,9 +18,11 @@ from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.verdict import current_gate
+from bkctl.errors import UsageError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.outcome import DAMAGED, OK, PLANNED, Outcome
 
 if TYPE_CHECKING:
     from bkctl.maintain.copy.copy import CopyResult
@@ -109,14 +111,21 @@ def copy(
     current_gate().note_choice(result.warnings)
     corrupt = ((f"{b.name}/{each.file}", each.what) for b in result.backups for each in b.findings)
     record_corrupt_files(request.source, corrupt)
-    document = copy_document(request, result)
+    document = tasks.finish(copy_document(request, result), _own_outcome(result))
     _record_outcome(document, result)
     if output.json:
         print_json(document)
     else:
         print_copies(Page.of_stdout(), request, result)
-    if not result.is_whole:
-        raise typer.Exit(2 if all(e.is_there or e.is_unreadable for e in result.backups) else 5)
+
+
+def _own_outcome(result: CopyResult) -> Outcome:
+    from bkctl.maintain.copy.copy import CopyState
+
+    if result.is_whole:
+        return PLANNED if any(each.state is CopyState.PLANNED for each in result.backups) else OK
+    is_only_unreadable = all(each.is_there or each.is_unreadable for each in result.backups)
+    return DAMAGED.ending_with(UsageError.exit_code) if is_only_unreadable else DAMAGED
 
 
 def _record_outcome(document: object, result: CopyResult) -> None:

@@ -19,19 +19,20 @@ from bkctl.commands.options.repository import Backups, WaitOthers
 from bkctl.commands.options.topology import TopologyOptions
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
-from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.job_count import bounded_jobs, with_job_count_notice
 from bkctl.commands.runtime.signals import stop_on_signal
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.commands.runtime.verdict import current_gate
-from bkctl.errors import CancelledError
+from bkctl.errors import CancelledError, RangesFailedError
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.read_places import read_place_fields, read_place_lines
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
+from bkctl.verdict.outcome import DAMAGED, PLANNED, Outcome
 
 if TYPE_CHECKING:
     from bkctl.maintain.merge.merge import MergeRequest, MergeResult
@@ -128,14 +129,10 @@ def merge(
         gate=current_gate(),
     )
     if dry_run:
-        result = plan_merge(request)
-        _report_result(request, result, as_json=output.json)
+        _report_result(request, plan_merge(request), as_json=output.json)
     else:
         cluster = typed_cluster(ctx, hosts, jobs, work_dir)
-        result = _merge(request, cluster, progress, jobs, as_json=output.json)
-    code = _exit_code(result)
-    if code:
-        raise typer.Exit(code)
+        _merge(request, cluster, progress, jobs, as_json=output.json)
 
 
 def _merge(
@@ -145,7 +142,7 @@ def _merge(
     asked_jobs: int | None,
     *,
     as_json: bool,
-) -> MergeResult:
+) -> None:
     from bkctl.maintain.merge.merge import merge as merge_chain
     from bkctl.source.workers import backup_workers
     from bkctl.storage.url import load_backend
@@ -163,7 +160,6 @@ def _merge(
         _report_result(request, result, as_json=as_json)
     if result.report is not None and result.report.status == "cancelled":
         raise CancelledError(stop.signum)
-    return result
 
 
 def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool) -> None:
@@ -183,7 +179,7 @@ def _report_result(request: MergeRequest, result: MergeResult, *, as_json: bool)
         )
         log.warning("gaps", message, gaps=len(result.chain.uncovered.ranges))
     tasks.record_result(
-        document := request.gate.verdict.fields() | cross_check_fields() | _document(result),
+        document := tasks.finish(_document(result), _own_outcome(result)),
         name=result.name,
         files=len(result.chain.files),
         size=result.chain.size,
@@ -212,13 +208,15 @@ def _failures(result: MergeResult) -> Iterator[Failure]:
         yield from (Failure(error.kind, error.message) for error in result.report.errors)
 
 
-def _exit_code(result: MergeResult) -> int:
+def _own_outcome(result: MergeResult) -> Outcome:
+    """Return how the merge has ended. It has `nothing` to do if there is only a full backup."""
     if result.report is None:
-        return 5 if result.chain.findings else 0
+        if result.chain.findings:
+            return DAMAGED
+        return PLANNED if len(result.chain.backups) > 1 else Outcome("nothing")
     kinds = {error.kind for error in result.report.errors}
-    if "corruption" in kinds:
-        return 5
-    return 3 if kinds else 0
+    code = DAMAGED.code if "corruption" in kinds else RangesFailedError.exit_code if kinds else 0
+    return Outcome(result.report.status, code)
 
 
 def _document(result: MergeResult) -> dict[str, object]:
@@ -227,7 +225,6 @@ def _document(result: MergeResult) -> dict[str, object]:
     chain = result.chain
     return {
         "name": result.name,
-        "status": _state(result),
         "merged_from": list(chain.names),
         "end_ts": chain.last.facts.end_ts,
         "ranges": len(chain.ranges),
@@ -235,18 +232,6 @@ def _document(result: MergeResult) -> dict[str, object]:
         "size": chain.size,
         "damages": list(map(asdict, chain.findings)),
     }
-
-
-def _state(result: MergeResult) -> str:
-    """Return the word that explains, in the JSON output of `bkctl merge`, why nothing was merged.
-
-    - "damaged": a backup to merge is corrupt.
-    - "planned": this was a dry run.
-    - "nothing": the full backup has no incremental backups to merge with.
-    """
-    if result.chain.findings:
-        return "damaged"
-    return "planned" if len(result.chain.backups) > 1 else "nothing"
 
 
 def _print(result: MergeResult) -> None:
@@ -260,7 +245,7 @@ def _print(result: MergeResult) -> None:
 
 
 def _print_plan(page: Page, result: MergeResult) -> None:
-    chain, state = result.chain, _state(result)
+    chain, state = result.chain, _own_outcome(result).status
     if state == "nothing":
         page.line(f"{page.bold(chain.last.name)}: is a full backup; there is nothing to merge")
         return

@@ -15,7 +15,7 @@ from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.unused_options import warn_of_unused
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.advice import advice_of, advised_command
-from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import Advice, UsageError
 from bkctl.process import interrupts
@@ -23,7 +23,7 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
 from bkctl.ui.terminal.output import Page, print_json
 from bkctl.user_data import private
-from bkctl.verdict.decision import finished_code
+from bkctl.verdict.outcome import OK, PLANNED
 
 if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
@@ -160,13 +160,8 @@ class BackedUpAccounts(Struct, frozen=True):
             page.line(f"  from    {' → '.join(self.backups)}")
             page.line(f"  as of   {self.end_ts} ({format_ts(self.end_ts)})")
             print_cross_check(page)
-        document = {
-            "status": "planned" if self.options.dry_run else "ok",
-            "backups": list(self.backups),
-            "end_ts": self.end_ts,
-            **cross_check_fields(),
-            **self._restore(ctx),
-        }
+        fields = {"backups": list(self.backups), "end_ts": self.end_ts, **self._restore(ctx)}
+        document = tasks.finish(fields, PLANNED if self.options.dry_run else OK)
         tasks.record_result(document, name=self.backups[-1])
         if self.options.output.json:
             print_json(document)
@@ -213,16 +208,11 @@ class BackedUpAccounts(Struct, frozen=True):
             log.info("account", f"To reset what was kept, run: {command}")
         if not self.options.output.json:
             _print(Page.of_stdout(), outcomes, dry_run=dry_run)
-        is_partial = verdict.exit_code() == finished_code(is_partial=True) and not dry_run
         accounts = [
             {"name": private(e.name), "status": e.status.value, "differences": e.differences}
             for e in outcomes
         ]
-        return (
-            verdict.fields()
-            | {"accounts": accounts}
-            | ({"status": "partial"} if is_partial else {})
-        )
+        return {"accounts": accounts}
 
 
 def _print(page: Page, outcomes: Sequence[RestoredAccount], *, dry_run: bool) -> None:

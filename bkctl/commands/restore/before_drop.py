@@ -8,8 +8,7 @@ from msgspec.structs import replace
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.commands.parsing.storage_url import beside
-from bkctl.commands.runtime.drop_summary import keep_moment
-from bkctl.commands.runtime.verdict import current_verdict
+from bkctl.commands.runtime.verdict import current_verdict, knowledge
 from bkctl.errors import Advice, UsageError
 from bkctl.process import phases
 from bkctl.ui.terminal import log
@@ -73,7 +72,7 @@ def before_drop(
             )
     if moment.may_be_outdated:
         current_verdict().admit([Notice(Kind.UNKNOWN_DROPS, {"ts": moment.known_until})])
-    keep_moment(moment)
+    knowledge().moment = moment
     return replace(backup, name=moment.backup, at=moment.ts if has_log else None)
 
 

@@ -192,12 +192,9 @@ def _restore_keys(
         into, storage = into_pd(pd, request), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:
             into = replace(into, hosts=pool)
-            code = _into_running_cluster(options, into, server, empty_indexes, then)
+            _into_running_cluster(options, into, server, empty_indexes, then)
     else:
-        as_json = options.output.json
-        code = into_directory(request, options.progress, as_json, dry_run=options.dry_run)
-    if code:
-        raise typer.Exit(code)
+        into_directory(request, options.progress, options.output.json, dry_run=options.dry_run)
 
 
 def _restore_only_accounts(ctx: typer.Context, options: RestoreOptions) -> None:
@@ -283,8 +280,8 @@ def _into_running_cluster(
     server: SqlServer | None,
     empty_indexes: frozenset[tuple[int, int]],
     then: Callable[[], dict[str, object]] | None,
-) -> int:
-    """Restore into a running cluster in the mode that the options select; return the exit code.
+) -> None:
+    """Restore into a running cluster in the mode that the options select.
 
     --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
     are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`, and `then` restores
@@ -292,7 +289,7 @@ def _into_running_cluster(
     """
     tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
     if server is not None:
-        return into_tidb(
+        into_tidb(
             into,
             server,
             tidb,
@@ -303,9 +300,10 @@ def _into_running_cluster(
             log_spec=None if options.log_backup.log_url is None else options.log_backup.spec(),
             then=then,
         )
-    if options.cluster.as_new:
-        return put_back(into, options.progress, as_json, dry_run=dry_run)
-    return into_cluster(into, options.progress, as_json, dry_run=dry_run)
+    elif options.cluster.as_new:
+        put_back(into, options.progress, as_json, dry_run=dry_run)
+    else:
+        into_cluster(into, options.progress, as_json, dry_run=dry_run)
 
 
 def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.commands.runtime.advice import advised_command
-from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.findings import record_corrupt_files
 from bkctl.commands.runtime.table_names import load_table_names, tables_by_key
 from bkctl.ui.terminal import log
@@ -92,8 +91,7 @@ def ranges_document(plan: RestorePlan) -> dict[str, object]:
     lost = keys_of(plan.losses.lost)
     if of_log := [each for each in plan.lost if not lost.has(each.keys)]:
         listed["lost"] = (*listed.get("lost", ()), *of_log)
-    fields = plan.gate.verdict.fields() | cross_check_fields()
-    return fields | {
+    return {
         kind: [{**tables.document(each.keys), "reason": each.reason} for each in losses]
         for kind, losses in listed.items()
     }

@@ -9,14 +9,14 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, option
 from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.runtime import command_reporting as tasks
-from bkctl.commands.runtime.cross_check import cross_check_fields, print_cross_check
+from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration, format_names
 from bkctl.ui.terminal.output import Page, print_json
-from bkctl.verdict.decision import finished_code
+from bkctl.verdict.outcome import OK, PLANNED
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
@@ -48,10 +48,10 @@ def check_as_new_options(request: ClusterRequest) -> None:
 
 def put_back(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
-) -> int:
+) -> None:
     """Reset keys in a running cluster to their state in the backup, and print the result.
 
-    A dry run only counts the keys that would change. Return the exit code.
+    A dry run only counts the keys that would change.
     """
     from bkctl.process.host.heap import keep_memory
     from bkctl.restore.overwrite.run import put_back as put_keys_back
@@ -74,7 +74,11 @@ def put_back(
         )
         log.warning("gaps", message, gaps=len(result.uncovered.ranges))
     files = SqlFiles() if dry_run else _save_sql(result)
-    document = _document(request, result, dry_run=dry_run) | files.fields()
+    document = tasks.finish(
+        _document(request, result) | files.fields(),
+        PLANNED if dry_run else OK,
+        is_partial=result.is_incomplete if dry_run else result.needs_attention,
+    )
     tasks.record_result(document, name=result.backups[-1])
     if as_json:
         print_json(document)
@@ -94,7 +98,6 @@ def put_back(
             f"both tables together, or count these rows with: {query}"
         )
         log.warning("orphans", message)
-    return finished_code(is_partial=result.is_incomplete or document["status"] == "partial")
 
 
 def _save_sql(result: AsNewResult) -> SqlFiles:
@@ -106,12 +109,11 @@ def _save_sql(result: AsNewResult) -> SqlFiles:
     return save_sql(left, f"{result.cluster_id}-{result.commit_ts}")
 
 
-def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) -> dict[str, object]:
+def _document(request: ClusterRequest, result: AsNewResult) -> dict[str, object]:
     counts = result.counts
     return {
         "pd": request.pd,
         "cluster_id": result.cluster_id,
-        "status": "planned" if dry_run else "partial" if result.needs_attention else "ok",
         "backups": list(result.backups),
         "end_ts": result.end_ts,
         "tables": list(result.tables),
@@ -126,8 +128,6 @@ def _document(request: ClusterRequest, result: AsNewResult, *, dry_run: bool) ->
         "disable_ttl": list(result.disable_ttl),
         "orphan_queries": list(result.orphan_queries),
         **keyspace_fields(result.keyspaces),
-        **request.what.backup.gate.verdict.fields(),
-        **cross_check_fields(),
     }
 
 

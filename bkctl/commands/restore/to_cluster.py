@@ -21,7 +21,7 @@ from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import BkctlError, UsageError
 from bkctl.process import interrupts
 from bkctl.ui.metrics.outcome import Failure
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
@@ -30,8 +30,8 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
 from bkctl.user_data import private_key
-from bkctl.verdict.decision import finished_code
 from bkctl.verdict.notice import Message
+from bkctl.verdict.outcome import DAMAGED, DIFFERENT, PLANNED, Outcome
 
 if TYPE_CHECKING:
     from bkctl.clients.checksum import Sums
@@ -180,8 +180,8 @@ def record_restore_result(
 
 def into_cluster(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
-) -> int:
-    """Restore a backup into a running cluster, print the result, and return the exit code.
+) -> None:
+    """Restore a backup into a running cluster, and print the result.
 
     With `dry_run`, the restore is only planned.
     """
@@ -197,7 +197,6 @@ def into_cluster(
             interrupts.settle()
     damage_report.warn_of_damage(request.what, result.plan)
     damage_report.warn_of_gaps(request.what, result.plan)
-    document = _document(request, result, dry_run=dry_run)
     settings = result.settings
     failures = (
         list(restore_settings.describe_failures(settings, dry_run=dry_run)) if settings else []
@@ -205,10 +204,9 @@ def into_cluster(
     left = [*damage_report.left_sql(result.repair)]
     left += (part for each in (settings.settings if settings else ()) for part in each.left_sql())
     files = SqlFiles() if dry_run else save_sql(left, result.run_id, as_json=as_json)
-    document |= files.fields()
-    document["settings"] = (
-        restore_settings.build_document(settings, files.ttl) if settings else None
-    )
+    fields = _document(request, result) | files.fields()
+    fields["settings"] = restore_settings.build_document(settings, files.ttl) if settings else None
+    document = _finish(fields, result, dry_run=dry_run)
     warn_of_skipped(result.plan.warnings)
     record_restore_result(document, result.plan, result.findings, failures)
     if as_json:
@@ -237,35 +235,29 @@ def into_cluster(
                 "the restored data differs from the backup. If other clients wrote those keys, "
                 "finish with --resume --no-verify; otherwise restore into a new cluster",
             )
-        return DamagedBackupError.exit_code
-    is_partial = result.plan.is_inexact or document["status"] == "partial"
-    return 1 if failures else finished_code(is_partial=is_partial)
 
 
-def _status(result: ClusterResult, *, dry_run: bool) -> str:
-    if result.findings:
-        return "damaged"
-    if result.differences:
-        return "different"
+def _finish(
+    fields: dict[str, object], result: ClusterResult, *, dry_run: bool
+) -> dict[str, object]:
+    if result.findings or result.differences:
+        return tasks.finish(fields, DAMAGED if result.findings else DIFFERENT)
     if result.has_failed_settings:
-        return "incomplete"
+        return tasks.finish(fields, Outcome("incomplete", BkctlError.exit_code))
     if dry_run:
-        return "planned"
+        return tasks.finish(fields, PLANNED, is_partial=result.plan.is_inexact)
     needs_action = (
         result.repair.needs_action or result.missing.is_unusable or result.has_unusable_data
     )
     is_partial = result.plan.is_inexact or needs_action or result.has_late_subscriber
-    return "partial" if is_partial else "ok"
+    return tasks.finish(fields, is_partial=is_partial)
 
 
-def _document(
-    request: ClusterRequest, result: ClusterResult, *, dry_run: bool
-) -> dict[str, object]:
+def _document(request: ClusterRequest, result: ClusterResult) -> dict[str, object]:
     plan = result.plan
     return {
         "pd": request.pd,
         "cluster_id": result.cluster_id,
-        "status": _status(result, dry_run=dry_run),
         "backups": [backup.name for backup in plan.chain],
         "mode": plan.chain[-1].facts.mode,
         "end_ts": plan.end_ts,

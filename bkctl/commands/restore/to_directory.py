@@ -20,16 +20,16 @@ from bkctl.commands.restore.damage_report import (
     warn_of_gaps,
 )
 from bkctl.commands.restore.to_cluster import record_restore_result
+from bkctl.commands.runtime.command_reporting import finish
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
-from bkctl.errors import DamagedBackupError
 from bkctl.process import interrupts
 from bkctl.ui.reports.keyspaces import keyspace_fields, print_keyspaces
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
-from bkctl.verdict.decision import finished_code
+from bkctl.verdict.outcome import DAMAGED, OK, PLANNED, Outcome
 
 if TYPE_CHECKING:
     from bkctl.restore.directory.run import RestoreResult
@@ -60,21 +60,14 @@ class IntoDirectory(OptionGroup, frozen=True):
 
 def into_directory(
     request: RestoreRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
-) -> int:
-    """Restore a backup into a RocksDB directory, print the result, and return the exit code.
+) -> None:
+    """Restore a backup into a RocksDB directory, and print the result.
 
     With `dry_run`, the restore is only planned.
     """
-    if dry_run:
-        plan = _plan(request, as_json)
-        findings = plan.findings
-    else:
-        result = _restore(request, progress, as_json)
-        findings, plan = result.findings, result.plan
-    if findings:
-        report_corruption(request, findings)
-        return DamagedBackupError.exit_code
-    return finished_code(is_partial=plan.is_inexact)
+    result = _plan(request, as_json) if dry_run else _restore(request, progress, as_json)
+    if result.findings:
+        report_corruption(request, result.findings)
 
 
 def _plan(request: RestoreRequest, as_json: bool) -> RestorePlan:
@@ -82,9 +75,9 @@ def _plan(request: RestoreRequest, as_json: bool) -> RestorePlan:
 
     plan = plan_restore(request)
     _warn(request, plan)
+    document = _finish(request.target, plan, plan.findings, PLANNED)
     if as_json:
-        status = "damaged" if plan.findings else "planned"
-        print_json(_document(request.target, plan, plan.findings, status))
+        print_json(document)
     else:
         page = Page.of_stdout()
         would = "would be updated" if request.update else "would be created"
@@ -103,8 +96,7 @@ def _restore(request: RestoreRequest, progress: ProgressMode, as_json: bool) -> 
         result = restore_backup(request, line.show, notify)
         interrupts.settle()
     _warn(request, result.plan)
-    status = "damaged" if result.findings else "partial" if result.plan.is_inexact else "ok"
-    document = _document(result.target, result.plan, result.findings, status)
+    document = _finish(result.target, result.plan, result.findings, OK)
     document["how"] = {how.value: count for how, count in result.counts}
     document["seconds"] = result.seconds
     record_restore_result(document, result.plan, result.findings)
@@ -133,14 +125,13 @@ def _warn(request: RestoreRequest, plan: RestorePlan) -> None:
         )
 
 
-def _document(
-    target: Path, plan: RestorePlan, findings: tuple[Finding, ...], status: str
+def _finish(
+    target: Path, plan: RestorePlan, findings: tuple[Finding, ...], own: Outcome
 ) -> dict[str, object]:
-    return {
+    fields = {
         **ranges_document(plan),
         **keyspace_fields(plan.keyspaces),
         "to": str(target),
-        "status": status,
         "backups": [backup.name for backup in plan.chain],
         "mode": plan.chain[-1].facts.mode,
         "end_ts": plan.end_ts,
@@ -153,6 +144,7 @@ def _document(
         "size": plan.size,
         "damages": [asdict(each) for each in findings],
     }
+    return finish(fields, DAMAGED if findings else own, is_partial=plan.is_inexact)
 
 
 def _print_result(page: Page, result: RestoreResult) -> None:

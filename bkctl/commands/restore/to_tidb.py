@@ -19,17 +19,18 @@ from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.replace_report import print_replacement, replacement_fields
 from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
+from bkctl.commands.runtime.command_reporting import finish
 from bkctl.commands.runtime.cross_check import print_cross_check
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
-from bkctl.errors import DamagedBackupError, UsageError
+from bkctl.errors import UsageError
 from bkctl.process import interrupts
 from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
 from bkctl.ui.terminal.output import Page, print_json
-from bkctl.verdict.decision import finished_code
 from bkctl.verdict.notice import is_routine
+from bkctl.verdict.outcome import DAMAGED, DIFFERENT, OK, PLANNED, Outcome
 
 if TYPE_CHECKING:
     from bkctl.clients.sql import SqlServer
@@ -110,8 +111,8 @@ def into_tidb(
     empty_indexes: frozenset[tuple[int, int]] = frozenset(),
     log_spec: StorageSpec | None = None,
     then: Callable[[], dict[str, object]] | None = None,
-) -> int:
-    """Restore tables from a backup into a running TiDB, print the result, and return the exit code.
+) -> None:
+    """Restore tables from a backup into a running TiDB, and print the result.
 
     With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`. `log_spec` is
     --log; the preview of its replay has already named the tables that TiDB can bring back itself.
@@ -137,8 +138,8 @@ def into_tidb(
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_gaps(what, result.plan)
     files = SqlFiles() if dry_run else save_sql(result.left_sql, result.run_id, as_json=as_json)
-    document = _document(request, result, dry_run=dry_run)
-    document |= files.fields() | {"ttl_file": files.ttl and str(files.ttl)}
+    fields = _document(request, result)
+    fields |= files.fields() | {"ttl_file": files.ttl and str(files.ttl)}
     warn_of_skipped(result.plan.warnings)
     for each in result.left_out:
         log.error("table_left_out", f"table {each.old_name}: not restored: {each.left_out}")
@@ -154,30 +155,28 @@ def into_tidb(
         log.warning("orphans", message)
     for message in result.warnings:
         log.warning("cluster", message)
+    own = PLANNED if dry_run else OK
+    own = DIFFERENT if result.is_different else DAMAGED if result.findings else own
+    lacks_data = bool(result.left_out) or result.plan.is_inexact
     try:
         if then is not None and not result.findings:
-            document |= then() | ({"status": "different"} if result.is_different else {})
+            fields |= then()
     except BaseException:
-        document["status"] = "failed"
+        own = Outcome("failed")
         raise
     finally:
+        document = finish(fields, own, is_partial=lacks_data if dry_run else result.needs_attention)
         record_restore_result(document, result.plan, result.findings)
         if as_json:
             print_json(document)
-    if result.findings or result.is_different:
+    if own.code:
         damage_report.report_corruption(what, result.findings)
-        return DamagedBackupError.exit_code
-    lacks_data = bool(result.left_out) or result.plan.is_inexact
-    return finished_code(is_partial=lacks_data or document["status"] == "partial")
 
 
-def _document(request: ClusterRequest, result: TablesResult, *, dry_run: bool) -> dict[str, object]:
-    status = "planned" if dry_run else "partial" if result.needs_attention else "ok"
-    status = "different" if result.is_different else "damaged" if result.findings else status
+def _document(request: ClusterRequest, result: TablesResult) -> dict[str, object]:
     return {
         "pd": request.pd,
         "cluster_id": result.cluster_id,
-        "status": status,
         "backups": [backup.name for backup in result.plan.chain],
         "end_ts": result.plan.end_ts,
         "tables": [

@@ -12,7 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from bkctl.commands.runtime.exit_codes import exit_code_of
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import BkctlError, CancelledError, UsageError
 from bkctl.process.events import Listener, Listeners, OperationCounts
 from bkctl.process.host import streams
@@ -20,6 +23,7 @@ from bkctl.process.shortage import os_error_reason
 from bkctl.process.watchdog import WATCHDOG, finish_within
 from bkctl.ui.terminal import log, quiet, secrets
 from bkctl.user_data import private
+from bkctl.verdict.outcome import Outcome
 
 if TYPE_CHECKING:
     from bkctl.commands.options.hooks import Hooks
@@ -162,7 +166,8 @@ class OutcomeReporter:
         same if the hook fails or the file cannot be written.
         """
         WATCHDOG.stand_back()
-        hooks, code = self._hooks, exit_code_of(error)
+        hooks = self._hooks
+        code = current_verdict().exit_code() if error is None else exit_code_of(error)
         hook = ("--on-failure", hooks.on_failure) if code else ("--on-success", hooks.on_success)
         if self.is_skipped or (self._metrics is None and not hook[1]):
             return
@@ -176,7 +181,8 @@ class OutcomeReporter:
             if hook[1]:
                 from bkctl.commands.runtime.run_hooks import run_hook
 
-                run_hook(hook[0], hook[1], report, code)
+                status = Outcome(report.status).ending_with(code).status
+                run_hook(hook[0], hook[1], replace(report, status=status), code)
 
     @staticmethod
     def _write_metrics(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -23,11 +23,13 @@ from bkctl.commands.runtime.backup_reporting import (
     as_bkctl_error,
     early_failure_report,
 )
+from bkctl.commands.runtime.cross_check import cross_check_fields
 from bkctl.commands.runtime.exit_codes import exit_code_of
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.ui.metrics.outcome import MAX_REPORTED_FAILURES, CommandOutcome, Failure
 from bkctl.ui.terminal import log, secrets
+from bkctl.verdict.outcome import OK, Outcome, hook_status
 
-_STATUSES = {0: "ok", 5: "damaged"}
 _META = "bkctl.watchers"
 
 
@@ -38,6 +40,23 @@ class _CurrentRun:
     """
 
     outcome = CommandOutcome("", "")
+
+
+def finish(
+    fields: Mapping[str, object],
+    own: Outcome = OK,
+    *,
+    is_partial: bool = False,
+    has_minority: bool = False,
+) -> dict[str, object]:
+    """Settle the run's outcome like `Verdict.finish`, and return the command's JSON output.
+
+    That has the `status`, what is known about the data, and the command's own `fields`. The exit
+    code follows when the command returns.
+    """
+    verdict = current_verdict()
+    outcome = verdict.finish(own, is_partial=is_partial, has_minority=has_minority)
+    return {**verdict.fields(), **cross_check_fields(), **fields, "status": outcome.status}
 
 
 def record_result(
@@ -105,12 +124,11 @@ def early_reporter(command: str, hooks: Hooks) -> OutcomeReporter:
 
 
 def _outcome(command: str, error: BaseException | None, seconds: float) -> CommandOutcome:
-    code, recorded = exit_code_of(error), _CurrentRun.outcome
+    status, recorded = hook_status(exit_code_of(error)), _CurrentRun.outcome
     errors = recorded.errors
     if error is not None and not isinstance(error, typer.Exit):
         own = as_bkctl_error(error)
         errors = (Failure(own.kind, "\n".join((str(own), *own.steps))), *errors)
-    status = _STATUSES.get(code, "cancelled" if code > 128 else "failed")
     return replace(recorded, command=command, status=status, errors=errors, seconds=seconds)
 
 

@@ -6,33 +6,22 @@ A log is checked by a later backup, and an encrypted backup by its HMAC. The sum
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
-
-from typer.main import get_current_context  # type: ignore[attr-defined]
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.runtime.drop_summary import drop_fields, drop_lines
-from bkctl.commands.runtime.verdict import current_gate
+from bkctl.commands.runtime.verdict import current_gate, knowledge
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
     from bkctl.pitr.replay.comparing.cross_check import CrossCheck
     from bkctl.ui.terminal.output import Page
 
-_META = "bkctl.cross_check"
-
-
-def keep_cross_check(current: Callable[[], CrossCheck]) -> None:
-    """Keep the source of the fact, which can change while the command reads more tables."""
-    if (ctx := get_current_context(silent=True)) is not None:
-        ctx.meta[_META] = current
-
 
 def cross_check_fields() -> dict[str, object]:
     """Return the JSON field `log_check` if the command has read a log, and the gate's fields."""
     origin = current_gate().origin_fields() | drop_fields()
-    if (check := _current()) is None:
+    if (check := knowledge().cross_check()) is None:
         return origin
     after = None if check.backup else check.unchecked_after
     fields = {"backup": check.backup or None, "unchecked_after_ts": after}
@@ -46,7 +35,7 @@ def print_cross_check(page: Page, label: str = "  log     ") -> None:
         page.line(("  before  " if indent else "before: ") + line)
     for line in current_gate().origin_lines():
         page.line(indent + line)
-    if (check := _current()) is not None:
+    if (check := knowledge().cross_check()) is not None:
         page.line(label + _describe(check))
 
 
@@ -54,14 +43,8 @@ def log_cross_check() -> None:
     """Log the facts, for a command whose stdout has only data."""
     for line in current_gate().origin_lines():
         log.info("origin", line)
-    if (check := _current()) is not None:
+    if (check := knowledge().cross_check()) is not None:
         log.info("log_check", f"log: {_describe(check)}")
-
-
-def _current() -> CrossCheck | None:
-    ctx = get_current_context(silent=True)
-    current: Callable[[], CrossCheck] | None = None if ctx is None else ctx.meta.get(_META)
-    return None if current is None else current()
 
 
 def _describe(check: CrossCheck) -> str:

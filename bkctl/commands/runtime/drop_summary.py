@@ -2,34 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from typer.main import get_current_context  # type: ignore[attr-defined]
-
 from bkctl.codec.tso import format_ts, physical_ms
+from bkctl.commands.runtime.verdict import knowledge
 from bkctl.ui.terminal.human import format_duration
 from bkctl.user_data import private
 
-if TYPE_CHECKING:
-    from bkctl.history.sources.drops.statement import Moment
-
-_META = "bkctl.before_drop"
 _MOST_LISTED = 5
-
-
-def keep_moment(moment: Moment) -> None:
-    """Keep the selection for the rest of the running command."""
-    get_current_context().meta[_META] = moment
-
-
-def hidden_changes() -> frozenset[tuple[bytes, int]]:
-    """Return the changes of TiDB's schemas that a replay of the log must leave out."""
-    return frozenset() if (moment := _current()) is None else moment.hidden
 
 
 def drop_fields() -> dict[str, object]:
     """Return the JSON field `before_drop` if the command has that option."""
-    if (moment := _current()) is None:
+    if (moment := knowledge().moment) is None:
         return {}
     statement = moment.statement
     first = statement.drops[0] if statement else None
@@ -49,7 +32,7 @@ def drop_fields() -> dict[str, object]:
 
 def drop_lines() -> list[str]:
     """Return the lines of the summary, without their label."""
-    if (moment := _current()) is None:
+    if (moment := knowledge().moment) is None:
         return []
     if (statement := moment.statement) is None:
         return [
@@ -71,9 +54,3 @@ def drop_lines() -> list[str]:
 
 def _seconds(data_ts: int, statement_ts: int) -> float:
     return max(0, physical_ms(statement_ts) - physical_ms(data_ts)) / 1000
-
-
-def _current() -> Moment | None:
-    ctx = get_current_context(silent=True)
-    moment: Moment | None = None if ctx is None else ctx.meta.get(_META)
-    return moment

@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.commands.runtime.cross_check import keep_cross_check
-from bkctl.commands.runtime.drop_summary import hidden_changes
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
+from bkctl.commands.runtime.verdict import knowledge
 from bkctl.errors import CorruptionError
 from bkctl.ui.terminal import log
 
@@ -59,9 +58,8 @@ def replayed(
     if request.backup.at is not None:
         wait_for_log(options, int(request.backup.at), "at", pd, tls)
     started_at, check = time.monotonic(), request.preview
-    request = replace(
-        request, show=show, preview=preview if check else None, hidden=hidden_changes()
-    )
+    hidden = frozenset() if (moment := knowledge().moment) is None else moment.hidden
+    request = replace(request, show=show, preview=preview if check else None, hidden=hidden)
     with ExitStack() as stack:
         # The log's connections are closed before the command forks its workers.
         with (
@@ -76,5 +74,5 @@ def replayed(
         for message in salvage.warnings:
             log.warning("note", message)
         warn_of_skipped(replay.warnings)
-        keep_cross_check(lambda: replay.cross_check)
+        knowledge().cross_check = lambda: replay.cross_check
         yield replace(replay, seconds=time.monotonic() - started_at)

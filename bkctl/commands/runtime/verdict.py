@@ -1,9 +1,10 @@
-"""Keep the running command's verdict, which refuses its reads and decides its exit code."""
+"""Keep what the running command knows about its data, which decides its reads and its outcome."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import typer
@@ -15,24 +16,54 @@ from bkctl.verdict.decision import Use, Verdict
 from bkctl.verdict.kinds import Flag, Overrule, WayOut
 
 if TYPE_CHECKING:
+    from bkctl.history.sources.drops.statement import Moment
+    from bkctl.pitr.replay.comparing.cross_check import CrossCheck
     from bkctl.repository.read.gate import ReadGate
 
-_VERDICT, _GATE = "bkctl.verdict", "bkctl.gate"
+_META = "bkctl.knowledge"
 
 
-def current_verdict() -> Verdict:
-    """Return the verdict of the running command, which knows the options that lift refusals."""
+class Knowledge:
+    """What one run of a command knows about the data that it reads."""
+
+    def __init__(self, verdict: Verdict) -> None:
+        self.verdict = verdict
+        self.moment: Moment | None = None
+        """What --before-drop has selected."""
+        self.cross_check: Callable[[], CrossCheck | None] = lambda: None
+        """Returns how far a backup has checked the log, which changes as more tables are read."""
+
+    @cached_property
+    def gate(self) -> ReadGate:
+        """The gate, which brings the facts about backups to the verdict."""
+        from bkctl.repository.read.gate import ReadGate
+
+        return ReadGate(self.verdict)
+
+
+def knowledge() -> Knowledge:
+    """Return that of the running command, whose verdict knows the options that lift refusals."""
     if (ctx := get_current_context(silent=True)) is None:
-        return Verdict()
-    if _VERDICT not in ctx.meta:
+        return Knowledge(Verdict())
+    if _META not in ctx.meta:
         use = _use(ctx)
         given = (each for each in Flag if use is not Use.OVERWRITE or is_typed(ctx, each))
         # A setting that is meant for backups must not let wrong data replace live rows.
         allowed: list[WayOut] = [each for each in given if ctx.params.get(each)]
         allowed += map(Overrule, ctx.params.get("overrule") or ())
-        ctx.meta[_VERDICT] = Verdict(allowed, use, log.tell_once)
-    verdict: Verdict = ctx.meta[_VERDICT]
-    return verdict
+        ctx.meta[_META] = Knowledge(Verdict(allowed, use, log.tell_once))
+    known: Knowledge = ctx.meta[_META]
+    return known
+
+
+def current_verdict() -> Verdict:
+    """Return the verdict of the running command."""
+    return knowledge().verdict
+
+
+def current_gate() -> ReadGate:
+    """Return the gate of the running command."""
+    return knowledge().gate
 
 
 def _use(ctx: Any) -> Use:
@@ -41,30 +72,19 @@ def _use(ctx: Any) -> Use:
     return Use.OVERWRITE if ctx.params.get("as_new") or ctx.params.get("apply") else Use.DELIVER
 
 
-def current_gate() -> ReadGate:
-    """Return the running command's gate, which brings the facts about backups to its verdict."""
-    from bkctl.repository.read.gate import ReadGate
-
-    ctx = get_current_context(silent=True)
-    meta: dict[str, ReadGate] = {} if ctx is None else ctx.meta
-    return meta.setdefault(_GATE, ReadGate(current_verdict()))
-
-
 @contextmanager
 def ending_as_admitted() -> Iterator[None]:
-    """Let a command that finishes in the block end with the exit code that its verdict requires."""
+    """Let a command that finishes in the block end with the exit code of its verdict."""
     try:
         yield
-    except typer.Exit as e:
-        e.exit_code = _final_code(e.exit_code)
+    except typer.Exit:
+        _name_overruled()
         raise
-    if code := _final_code(0):
+    _name_overruled()
+    if code := current_verdict().exit_code():
         raise typer.Exit(code)
 
 
-def _final_code(code: int) -> int:
-    """Name each overruled refusal, and return the exit code of a command that ended with `code`."""
-    verdict = current_verdict()
-    for kind, reason in verdict.overruled:
+def _name_overruled() -> None:
+    for kind, reason in current_verdict().overruled:
         log.warning("overruled", f"overruled {kind.value}: {reason}", kind=kind.value)
-    return verdict.exit_code(code)

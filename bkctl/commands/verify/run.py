@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import typer
 from msgspec import structs
 
 from bkctl.commands.framework.declare import notify
@@ -20,6 +19,7 @@ from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 from bkctl.verdict.decision import is_doubt
 from bkctl.verdict.notice import Message, Notice
+from bkctl.verdict.outcome import OK
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -108,16 +108,21 @@ class Run:
         )
 
     def finish(self, *, is_list: bool) -> None:
-        """Record the outcome, print the JSON output, and exit with the code of the worst result."""
+        """Record the outcome, which is that of the worst result, and print the JSON output."""
         from bkctl.verify.result import exit_code
 
+        code = exit_code(self.found, allows_removed=self.options.every)
+        outcome = current_verdict().finish(OK.ending_with(code))
+        if outcome.code and all(each["status"] == OK.status for each in self.documents):
+            # A doubt about the run belongs to the results whose comparison was cut short, if any.
+            unchecked = [each for each in self.documents if each.get("not_compared")]
+            for each in unchecked or self.documents:
+                each["status"] = outcome.status
         document = self.documents if is_list else self.documents[0]
         name = str(self.documents[0]["name"]) if len(self.documents) == 1 else ""
         _record_outcome(self.found, document, name)
         if self.options.output.json:
             print_json(document)
-        if code := exit_code(self.found, allows_removed=self.options.every):
-            raise typer.Exit(code)
 
     def listener(self) -> Listener:
         """Return the progress display for one check."""

@@ -19,13 +19,10 @@ _WORDS = {CopyState.PRESENT: "already present", CopyState.PLANNED: "would be cop
 
 
 def copy_document(request: CopyRequest, result: CopyResult) -> dict[str, object]:
-    """Return the JSON document that `copy --json` prints."""
-    is_planned = any(backup.state is CopyState.PLANNED for backup in result.backups)
-    status = "planned" if is_planned else "ok"
+    """Return the fields of `copy --json` that describe the copy."""
     return {
         "from": str(request.source),
         "to": str(request.target),
-        "status": status if result.is_whole else "damaged",
         "backups": [
             {
                 "name": backup.name,

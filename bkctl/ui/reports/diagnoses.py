@@ -80,13 +80,8 @@ def _ranges(trial: Trial) -> dict[str, tuple[UncoveredKeys, ...]]:
 def diagnosis_document(
     diagnosis: Diagnosis, commands: Commands, restart: Restart
 ) -> dict[str, object]:
-    """Return the JSON document that `bkctl doctor --json` prints."""
+    """Return the fields of `doctor --json` that describe the diagnosis."""
     trial, backup, export = diagnosis.trial, commands.backup, commands.export
-    status = "unsalvageable" if backup is None else "ok" if diagnosis.is_well else "damaged"
-    if status == "ok" and trial.row_findings:
-        status = "inconsistent"
-    if diagnosis.is_only_denied or diagnosis.awaits_access:
-        status = "denied" if diagnosis.is_only_denied else "damaged"
     affected = {kind: find_affected(each, diagnosis) for kind, each in _ranges(trial).items()}
     regions = None
     if trial.regions is not None:
@@ -96,7 +91,6 @@ def diagnosis_document(
             "without_quorum": trial.without_quorum,
         }
     return {
-        "status": status,
         "stores": [_store_document(store, diagnosis) for store in diagnosis.stores],
         "regions": regions,
         "replicas": trial.replicas and replicas_document(trial.replicas),

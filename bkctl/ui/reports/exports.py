@@ -19,10 +19,9 @@ _MAX_SHOWN = 50
 
 
 def export_document(report: ExportReport) -> dict[str, object]:
-    """Return the JSON document that `export --json` prints."""
+    """Return the fields of `export --json` that describe the export."""
     return {
         "to": report.to,
-        "status": _status(report),
         "end_ts": report.end_ts,
         "format": report.file_format,
         "backups": list(report.backups),
@@ -60,16 +59,6 @@ def export_document(report: ExportReport) -> dict[str, object]:
         **read_place_fields(report.read_on),
         "seconds": report.seconds,
     }
-
-
-def _status(report: ExportReport) -> str:
-    if report.is_cancelled:
-        return "cancelled"
-    if report.is_planned:
-        return "planned"
-    if report.failures:
-        return "failed"
-    return "partial" if report.left_out or report.unfinished else "ok"
 
 
 def print_export(page: Page, report: ExportReport) -> None:
