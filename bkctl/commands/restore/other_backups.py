@@ -66,6 +66,7 @@ def _way_out(
     error: NoSuchTableError, options: RestoreOptions | ExportOptions, wanted: TableFilter
 ) -> UsageError | None:
     from bkctl.history.sources.drops.request import DropRequest
+    from bkctl.history.sources.drops.statement import SeveralMomentsError
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.repository.read.table_search import TableSearch
 
@@ -75,6 +76,10 @@ def _way_out(
     before_drop = Advice("To get its last rows", {**unselected, "before_drop": True})
     try:
         moment = find_moment(DropRequest(choice, wanted), options.log_backup)
+    except SeveralMomentsError:
+        return UsageError(f"{error}. Several statements have removed its rows").advising(
+            before_drop._replace(purpose="To list them")
+        )
     except (UsageError, CorruptionError, DamagedBackupError):
         moment = None  # It was only renamed, or --before-drop would refuse too.
     if moment is not None and (statement := moment.statement) is not None:

@@ -68,7 +68,7 @@ def advised_command(ctx: Any, advice: Advice) -> str | None:
         each: [*dict.fromkeys([*(typed.get(each) or ()), *value])] if type(value) is list else value
         for each, value in advice.values.items()
     }
-    if advice.values.get("at") is not None:
+    if advice.values.get("at") is not None and "before_drop" not in advice.values:
         values["before_drop"] = None
     added = {each for each, value in advice.values.items() if value is not None}
 

@@ -272,8 +272,7 @@ def test_each_statement_of_the_day_is_named(shop, first, second, log):
     outcome, _ = shop.export("--filter", "shop.a", log=log)
     times = [each["real_start_ts"] for each in shop.jobs if each["type"] != 3]
     assert list(map(int, re.findall(r"--at (\d+)", outcome.stderr))) == times
-    oldest, newest = shop.follow(outcome)
-    assert ("old 100" in oldest, newest) == (True, ["second"])
+    assert shop.follow(outcome) == [["late"] * log + ["old 100"], ["second"]]
     outcome, rows = shop.export("--filter", "shop.a", "--at", times[0], log=log)
     assert (outcome.code, rows) == (0, ["late"] * log + ["old 100"]), outcome.stderr
 
@@ -561,6 +560,15 @@ def test_the_refusal_for_a_dropped_table_keeps_the_log(shop):
     outcome, _ = shop.run(*shop.command("--filter", "shop.a"))
     assert "--at" not in outcome.stderr  # No time has the table together with its last row.
     assert shop.follow(outcome) == [["late", "old 100"]]
+
+
+def test_the_refusal_for_a_missing_table_prefers_no_statement(shop):
+    shop.truncate("a")
+    shop.back_up("second")
+    shop.drop("a")
+    outcome, _ = shop.run(*shop.command("--filter", "shop.a"))
+    (command,) = re.findall("run: bkctl (.*)", outcome.stderr)
+    assert shop.follow(shop.run(*shlex.split(command))[0]) == [["old 100"], []]
 
 
 @pytest.mark.thorough
