@@ -134,8 +134,9 @@ class LoadMethods(Struct, frozen=True):
         )
         names = ", ".join(quoted(*self.tables.temporary_name(each)) for each in begun)
         again = (
-            "An earlier run has begun that. To load the rows again, run DROP TABLE "
-            f"{private(names)}, and repeat this command with --resume"
+            "An earlier run has begun that. If the cause can pass, try again later. Otherwise, "
+            f"discard that run's unfinished tables with DROP TABLE {private(names)}, and repeat "
+            "this command with --resume"
         )
         for tables, advice in ((new, damaged), (begun, again), (loaded, "")):
             # A refusal cannot undo a finished ingestion.

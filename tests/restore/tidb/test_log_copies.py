@@ -15,7 +15,7 @@ from bkctl.mvcc.format.keys import MAX_TS, split_versioned
 from bkctl.pitr.log.backup import open_log
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.mvcc_sst_writer import RecordFile
-from bkctl.restore.into_log import migrations
+from bkctl.restore.into_log import migrations, task_storage
 from bkctl.restore.into_log.task_storage import TaskStorageFinder
 from bkctl.restore.tidb.loading import log_copies
 from bkctl.sst.read.reader import SstReader
@@ -131,6 +131,43 @@ def test_a_restore_is_resumed_after_a_kill_at_any_write(site, log, monkeypatch, 
     assert not any(each.finished for each in log.records())
     log.assert_has_orders(site.restore("--resume"))
     assert len(log.records()) == len([*log.folder.glob("v1/ext_backups/*")]) == 1
+
+
+@pytest.mark.parametrize("obstacle", ["store", "LOCK.WRIT", "APPEND_LOCK.WRIT"])
+@pytest.mark.parametrize(
+    "step", [(log_copies.RangeCopy, "finish"), (log_copies.LogRecord, "finish")]
+)
+def test_a_resumed_restore_says_to_try_again_while_the_log_is_unusable(
+    site, log, monkeypatch, obstacle, step
+):
+    with monkeypatch.context() as patch:
+        patch.setattr(*step, fail)
+        assert site.restore().code == 1
+    with monkeypatch.context() as patch:
+        if obstacle == "store":
+            patch.setattr(task_storage, "read_problem", lambda *_: "UNAVAILABLE")
+        (lock := log.folder / "v1" / obstacle).touch()
+        early = site.restore("--resume")
+    assert (early.code, "try again later" in early.stderr) == (1, True), early.stderr
+    assert "DROP" not in early.stderr
+    assert "--overrule" not in early.stderr
+    lock.unlink()
+    log.assert_has_orders(site.restore("--resume"))
+
+
+@pytest.mark.parametrize("way", ["drop", "overrule"])
+def test_a_restore_can_be_finished_if_the_log_stays_unusable(site, log, monkeypatch, way):
+    with monkeypatch.context() as patch:
+        patch.setattr(log_copies.RangeCopy, "finish", fail)
+        assert site.restore().code == 1
+    _unshared(log, monkeypatch)
+    if way == "drop":
+        drop_temporary_table(site)
+        done = site.restore("--resume")
+        assert (done.code, done.document["tables"][0]["copied_to"]) == (0, "")
+    else:
+        done = site.restore("--resume", "--overrule", "log-task")
+        assert (done.code, "take a full backup" in done.stderr) == (8, True)
 
 
 def drop_temporary_table(site):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.clients.release import oldest_version
 from bkctl.clients.tikv import StoreClient
+from bkctl.errors import ClusterError
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.cluster.checks.subscribers import ALL_TABLES, LogTask
 from bkctl.restore.into_log.record import LogRecord, RangeCopy, RecordId
@@ -23,6 +24,7 @@ from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
 from bkctl.storage.spec import StorageSpec
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.table_info import Table
+from bkctl.verdict.kinds import Overrule
 from bkctl.verdict.notice import Notify, routine
 
 if TYPE_CHECKING:
@@ -56,7 +58,8 @@ class LogCopies:
     ) -> None:
         """Find the log, if a new table `is_wanted` there or an earlier run has begun a record.
 
-        The unrecorded files of an earlier run no longer count if that log cannot be used.
+        Raise ClusterError if that record's log cannot be used now, unless that is overruled. The
+        unrecorded files of an earlier run no longer count then, or if its task is gone.
         """
         progress = self._progress
         if tasks and (is_wanted or progress.log_record):
@@ -84,10 +87,20 @@ class LogCopies:
             found = TaskStorageFinder(
                 self._stores, task.info, known, owner, what.fetching.work_dir, is_dry_run
             ).find()
-        if isinstance(found, str):
-            tell(routine(f"ingested files cannot be copied to {task.label}, because {found}"))
-        else:
+        if not isinstance(found, str):
             self.spec, self.task_id, self._may_write = found, task.id, not is_dry_run
+            return
+        problem = f"ingested files cannot be copied to {task.label}, because {found}"
+        # An earlier run could use this log, so the obstacle is most likely a passing one.
+        is_loading = any(each.stage is not Stage.NEW for each in self._pending.values())
+        is_own = is_loading and self._progress.log_task == task.id
+        if is_own and not what.verdict.allows(Overrule.LOG_TASK):
+            raise ClusterError(
+                f"cannot continue the restore now: {problem}",
+                remedy="The loaded rows are kept, so try again later with the same command. If "
+                "the cause is permanent, see docs/restore.md#a-log-that-stays-unusable",
+            )
+        tell(routine(problem))
 
     def keep_hosts(self, pool: HostPool) -> str:
         """Drop the hosts that cannot write to the log, and return the reason if none is left."""
