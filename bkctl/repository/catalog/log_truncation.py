@@ -28,6 +28,15 @@ class Truncation(Struct, frozen=True):
         """The command that removes that part."""
         return f"br log truncate --until {self.until_ts} --storage {shlex.quote(self.log.argument)}"
 
+    @property
+    def clean_up_command(self) -> str:
+        """The command that then removes the files of restores and compactions, since br 8.5.5.
+
+        It cannot replace the first one, because it does not write the file from which br reads the
+        log's start. Source: `RunStreamTruncate` in br/pkg/task/stream.go.
+        """
+        return f"{self.command} --clean-up-compactions"
+
 
 def find_truncations(
     storage: Storage,

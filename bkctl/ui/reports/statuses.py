@@ -78,7 +78,12 @@ def status_document(status: RepositoryStatus) -> dict[str, object]:
             "gaps": list(map(redaction.text, log.gaps)),
         },
         "log_truncations": [
-            {"storage": each.log.display, "until_ts": each.until_ts, "command": each.command}
+            {
+                "storage": each.log.display,
+                "until_ts": each.until_ts,
+                "command": each.command,
+                "clean_up_command": each.clean_up_command,
+            }
             for each in status.truncations
         ],
     }
@@ -207,6 +212,8 @@ def print_status(page: Page, status: RepositoryStatus) -> None:
             "backup elsewhere does, remove that part:"
         )
         page.line(f"  {each_log.command}")
+        page.line("Then, with br 8.5.5 or later, remove the files of restores and compactions too:")
+        page.line(f"  {each_log.clean_up_command}")
 
 
 def _chain_lines(status: RepositoryStatus, chain: ChainHealth) -> Iterator[tuple[str, str]]:

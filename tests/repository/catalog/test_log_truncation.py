@@ -62,6 +62,7 @@ def test_the_command_for_a_bucket_names_the_log_with_the_options(tmp_path, place
         (found,) = bkctl("status", "--storage", url, "--json").document["log_truncations"]
     expected = f"s3://bucket/{place}?{options.replace('hidden', '***')}"
     assert (found["storage"], shlex.split(found["command"])[-1]) == (expected, expected)
+    assert found["clean_up_command"] == f"{found['command']} --clean-up-compactions"
 
 
 @pytest.mark.parametrize("doubt", ["key range", "missing file", "nested", "hidden", "running br"])
