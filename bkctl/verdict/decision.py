@@ -19,11 +19,11 @@ from enum import Enum, auto
 
 from bkctl.errors import Advice, BkctlError
 from bkctl.keys import ALL_KEYS, KeySet
-from bkctl.verdict.kinds import Flag, Level, Overrule, WayOut
+from bkctl.verdict.kinds import Flag, Kind, Level, Overrule, WayOut
 from bkctl.verdict.notice import Message, Notice, level_of
 from bkctl.verdict.outcome import OK, Outcome, finished_code
 
-_AT_RISK = "any correct live rows that this data lacks or contradicts"
+_AT_RISK = "any correct live rows that doubtful data lacks or contradicts"
 _DOUBTFUL = frozenset({Level.LEFT_OUT, Level.SUSPECTED, Level.WRONG, Level.FORGED})
 
 
@@ -52,7 +52,9 @@ def way_out(*options: WayOut) -> Advice:
     values: dict[str, object] = {each.value: True for each in options if isinstance(each, Flag)}
     if overrules := [each for each in options if isinstance(each, Overrule)]:
         values["overrule"] = overrules
-    return Advice("To continue anyway" if overrules else "To get the readable data", values)
+    purpose = "To continue anyway" if overrules else "To get the readable data"
+    loss = "the data of any store that hits this bug" if Overrule.INGEST_BUG in overrules else ""
+    return Advice(purpose, values, destroys=loss)
 
 
 class Verdict:
@@ -98,8 +100,13 @@ class Verdict:
         advice = [first.advice]
         if first.level is not Level.UNREADABLE:
             again = way_out(*dict.fromkeys(each.kind.value.way_out for each in refused))
-            is_harmless = self.use is not Use.OVERWRITE
-            advice.append(again if is_harmless else again._replace(destroys=_AT_RISK))
+            if self.use is Use.OVERWRITE:
+                has_gap = first.kind is Kind.LOG_GAP
+                purpose = (
+                    "To skip what has a gap, and continue" if has_gap else "To continue anyway"
+                )
+                again = again._replace(purpose=purpose, destroys=_AT_RISK)
+            advice.append(again)
         raise refusal.advising(*filter(None, advice))
 
     def admit(self, notices: Iterable[Notice], keys: KeySet = ALL_KEYS) -> None:

@@ -22,10 +22,10 @@ from tests.support.br.log_writer import LogWriter
 from tests.support.console import Outcome, bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.sql import SqlServer
-from tests.support.history.accidents import follow
 from tests.tidb.living import LivingTidb
 from tests.tidb.made import column, number, row_key, row_v2
 from tests.tidb.stores import opened
+from tests.verdict.advice import PREVIEW, checked_advice
 
 BEFORE = {1: "old", 2: "old", 11: "old"}
 AFTER = {1: "new", 2: "old", 11: "new"}
@@ -127,10 +127,16 @@ class Scene:
         return log
 
     def run(self, *words: object) -> tuple[str, Outcome]:
-        """Run a command, and then any that it prints, as typed. Return the codes, such as `5>8`."""
+        """Run a command, and then the first that it prints. Return the codes, such as `5>8`.
+
+        A preview is skipped. The advice of every refusal is checked.
+        """
         codes = [(done := bkctl(*words)).code]
-        while done.code not in _FINISHED and ", run: bkctl " in done.stderr and len(codes) < 4:
-            codes.append((done := follow(done)).code)
+        while done.code not in _FINISHED and len(codes) < 4:
+            if not (advice := checked_advice(words, done.stderr)):
+                break
+            words = next(command for purpose, command in advice if purpose != PREVIEW)
+            codes.append((done := bkctl(*words)).code)
         return ">".join(map(str, codes)), done
 
     def read(self, command: str, *words: object) -> tuple[str, Outcome]:

@@ -57,6 +57,8 @@ MERGED = {"merge": ("0", AFTER)}
 # The skipped backup ends after the time range.
 EARLIER = dict.fromkeys(HISTORIES, ("0", AFTER))
 NO_MERGE = {"merge": None}
+# The only table has a gap, so the way out is an export.
+LEFT_UNCHANGED = {"restore --as-new": ("2>2>8", {})}
 ONLY_STORES = {each: None for each in READERS if each not in ("export", *HISTORIES)}
 
 ROWS = (
@@ -120,14 +122,16 @@ ROWS = (
         "LOG_GAP",
         ("8", "2>8", "2>8"),
         WITHOUT_ROW_11,
-        NO_MERGE | {"get": ("0", AFTER), "undo": ("2>8", {}), "undo --apply": ("2>8", {})},
+        NO_MERGE
+        | {"get": ("0", AFTER), "undo": ("2>8", {}), "undo --apply": ("2>8", {})}
+        | LEFT_UNCHANGED,
     ),
     Row(
         faults.log_of_unknown_scope,
         "LOG_UNOBSERVED CHANGES_UNSEEN",
         ("8", "8", "2>8"),
         BEFORE,
-        NO_MERGE | {"undo --apply": ("8", {})},
+        NO_MERGE | {"undo --apply": ("8", {})} | LEFT_UNCHANGED,
     ),
     Row(faults.log_with_a_sign, "LOG_SIGN", ("8", "8", "2>8"), others=NO_MERGE),
     Row(faults.log_after_missing_writes, "LOG_INCOMPLETE", LEFT_OUT, others=NO_MERGE),

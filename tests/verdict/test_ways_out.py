@@ -59,22 +59,22 @@ def test_changes_does_not_complete_files_that_it_refuses(scene, monkeypatch):
 
 
 def test_a_configured_option_does_not_overwrite_live_rows_with_wrong_ones(scene):
-    faults.log_lacks_a_write(scene)
+    faults.log_with_a_sign(scene)
     (config := scene.folder / "settings.toml").write_text("allow-gaps = true\n")
     scene.source += "--config", config
     assert READERS["restore --as-new"](scene)[0] == "2>8"
 
 
-def test_a_table_that_the_log_may_not_observe_is_overwritten_only_by_name(scene):
-    faults.log_of_unknown_scope(scene)
+@pytest.mark.parametrize("plant", [faults.log_of_unknown_scope, faults.log_lacks_a_write])
+def test_a_table_with_a_gap_is_never_overwritten(scene, plant):
+    plant(scene)
     shutil.copytree(scene.store, scene.folder / "cluster" / "store-1")
     with Cluster(scene.folder / "cluster", stores=1) as cluster:
         live = cluster.contents()
-        words = "--pd", cluster.pd_address, "--as-new", "--allow-gaps"
-        scene.read("restore", *words)
-        assert cluster.contents() == live
-        assert scene.read("restore", *words, *TABLE)[0] == "8"
-        assert cluster.contents()[scene.key(1)] != live[scene.key(1)]
+        for tables in (), TABLE, ("--filter", "shop.*"):
+            words = "--pd", cluster.pd_address, "--as-new", "--allow-gaps", *tables
+            assert scene.read("restore", *words)[0] == "2>8"
+            assert cluster.contents() == live
 
 
 def test_an_overwrite_needs_no_state_directory(scene, monkeypatch):

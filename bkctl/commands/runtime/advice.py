@@ -14,21 +14,44 @@ from bkctl.errors import BACKUP_ARGUMENT, Advice, BkctlError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.shell import shell_command
+from bkctl.verdict.kinds import Flag, Overrule
 
 
 @contextmanager
 def naming_commands(ctx: Any) -> Iterator[None]:
-    """Set the `steps` of an error of the command `ctx`, with the destructive ones last."""
+    """Set the `steps` of an error of the command `ctx`, with the destructive ones last.
+
+    If all are destructive, a preview comes first.
+    """
     try:
         yield
     except BkctlError as e:
-        ordered = sorted(advice_of(e), key=lambda each: bool(each.destroys))
-        commands = [(each, advised_command(ctx, each)) for each in ordered]
+        marked = (_with_replaced_tables(ctx, each) for each in advice_of(e))
+        ordered = sorted(marked, key=lambda each: bool(each.destroys))
+        usable = [each for each in ordered if advised_command(ctx, each)]
+        if usable and usable[0].destroys and not ctx.params.get("dry_run"):
+            usable.insert(0, _preview(ctx, usable[0]))
+        commands = [(each, advised_command(ctx, each)) for each in usable]
         e.advice = tuple(each for each, command in commands if command)
         e.steps = tuple(_step(each, command) for each, command in commands if command)
         if e.steps and (secrets := ", ".join(_options_with_secrets(ctx))):
             e.args = (f"{str(e).rstrip('.')}. Add your {secrets} to the following",)
         raise
+
+
+def _with_replaced_tables(ctx: Any, advice: Advice) -> Advice:
+    """Mark `advice` as destructive if it makes a typed --replace accept doubtful data."""
+    values = advice.values
+    is_doubtful = any(map(values.get, (*Flag, "partial", "fill_from")))
+    is_doubtful |= values.get("overrule") == [Overrule.FINDINGS]
+    if is_doubtful and values.get("replace", ctx.params.get("replace")) and not advice.command:
+        return advice._replace(destroys="the live tables that this doubtful data replaces")
+    return advice
+
+
+def _preview(ctx: Any, advice: Advice) -> Advice:
+    harmless = {"apply": None} if ctx.params.get("apply") else {"dry_run": True}
+    return Advice("To preview the next command", {**advice.values, **harmless}, advice.command)
 
 
 def _step(advice: Advice, command: str) -> str:

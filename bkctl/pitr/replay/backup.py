@@ -8,7 +8,8 @@ covers, so keys that were not requested, or that the log does not have, are neve
 backup as if they were current.
 
 Each gap goes to the verdict of the run. If that admits it, the backup has the rows that the base
-and the log have, and its report lists them as uncertain. An incomplete index is left out.
+and the log have, and its report lists them as uncertain. An incomplete index is left out, and so
+is every gap if the command overwrites live data.
 """
 
 from __future__ import annotations
@@ -399,11 +400,10 @@ class _Replayer:
         rebuilt = [gap for gap in gaps if self._is_rebuilt(gap)]
         gaps = [gap for gap in gaps if not self._is_rebuilt(gap)]
         incomplete_indexes = (gap for gap in gaps if gap.index and gap.kind is Kind.LOG_GAP)
-        omitted = _keys_of(gaps if self._request.omits_gaps else incomplete_indexes)
+        # An overwrite would delete the live rows that a gap lacks.
+        omitted = _keys_of(gaps if self._verdict.use is Use.OVERWRITE else incomplete_indexes)
         # The base backup lacks these tables, so they have only the log's rows.
         baseless = (_keys_of(gaps) & LOGGED_KEYS) - self._in_base - self._new
-        if self._verdict.use is Use.OVERWRITE:  # That would delete all of their older live rows.
-            omitted |= baseless
         wanted = needed - omitted
         empty = _keys_of(rebuilt) & wanted
         in_full = (wanted & (self._new | baseless)) | empty

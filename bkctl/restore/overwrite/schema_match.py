@@ -33,7 +33,7 @@ from bkctl.tidb.values.import_jobs import (
 from bkctl.user_data import private
 from bkctl.verdict.kinds import Flag
 
-_TO_REPLACE = "To replace whole tables, specify --tidb HOST:4000 --replace in place of --as-new"
+_TO_COPY = "To restore a copy, specify --tidb HOST:4000 --rename OLD=NEW in place of --as-new"
 
 _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4
@@ -171,7 +171,7 @@ def _match_current_table(in_backup: TableInfo, by_id: dict[int, TableInfo]) -> T
         raise UsageError(
             f"table {private(name)} {was_dropped_or_truncated} since the backup; --as-new can "
             f"restore rows only into the original table, so {advice_to_exclude_table}. "
-            f"{_TO_REPLACE}"
+            f"{_TO_COPY}"
         ).advising(to_export())
     if schema_change := change_between(in_backup, now):
         raise UsageError(
@@ -192,14 +192,14 @@ def _check_names(in_backup: list[TableInfo], by_id: dict[int, TableInfo]) -> Non
         if (now := by_id.get(old.id)) is None:
             raise UsageError(
                 "the backup is of another cluster, and no table here has the ID of its table "
-                f"{private(old.full_name)}; check --pd. {_TO_REPLACE}"
+                f"{private(old.full_name)}; check --pd. {_TO_COPY}"
             ).advising(to_export())
         if old.full_name.lower() != now.full_name.lower():
             raise UsageError(
                 "the backup is of another cluster, and the ID of its table "
                 f"{private(old.full_name)} belongs to {private(now.full_name)} here; check --pd. "
                 "If it is the same table, first give it its old name with RENAME TABLE. "
-                f"{_TO_REPLACE}"
+                f"{_TO_COPY}"
             )
 
 

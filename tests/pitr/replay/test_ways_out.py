@@ -68,17 +68,17 @@ def test_get_and_scan_answer_in_a_gap(scene):
     assert (found.code, len(found.document["pairs"])) == (8, 3)
 
 
-@pytest.mark.parametrize("omits_gaps", [False, True])
-def test_the_keys_of_an_allowed_gap_are_uncertain_or_omitted(scene, omits_gaps):
+@pytest.mark.parametrize("use", [Use.DELIVER, Use.OVERWRITE])
+def test_the_keys_of_an_allowed_gap_are_uncertain_or_omitted(scene, use):
     lose_delete(scene)
     keys = keys_of_ids([PLAIN])
     with (
-        replay(scene, Verdict([Flag.ALLOW_GAPS]), omits_gaps=omits_gaps) as result,
+        replay(scene, Verdict([Flag.ALLOW_GAPS], use)) as result,
         open_storage(result.storage) as storage,
     ):
         chain = open_chain(storage, result.name, None)
-        assert bool(keys - chain.coverage.complete_keys) == omits_gaps
-        assert bool(chain.uncertain(keys)) != omits_gaps
+        assert bool(keys - chain.coverage.complete_keys) == (use is Use.OVERWRITE)
+        assert bool(chain.uncertain(keys)) == (use is Use.DELIVER)
         assert not chain.uncertain(keys_of_ids([FULL]))
 
 

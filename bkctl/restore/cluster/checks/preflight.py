@@ -294,8 +294,8 @@ def _with_keys(
 def _not_empty(has_existing_data: str) -> UsageError:
     return UsageError(
         f"cannot restore into a key range that is not empty: the cluster {has_existing_data}. "
-        "Choose another range with --start-key and --end-key, or pass --into-nonempty to keep "
-        "the existing data (versions newer than the backup will hide the restored ones)"
+        "Choose another range with --start-key and --end-key, or pass --into-nonempty, which "
+        "overwrites each existing key of which the backup has a newer version"
     )
 
 
