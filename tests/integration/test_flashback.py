@@ -19,7 +19,8 @@ DROP, CREATE = "DROP TABLE t", "CREATE TABLE t (id int PRIMARY KEY)"
 ACCIDENTS = {
     "dropped": ([DROP], "{}.t"),
     "truncated": (["TRUNCATE t"], "{}.t_flashback"),
-    "truncated_twice": (["TRUNCATE t", "TRUNCATE t"], "{}.t_flashback"),
+    "truncated_twice": (["TRUNCATE t", "TRUNCATE t"], None),
+    "truncated_and_dropped": (["TRUNCATE t", DROP], "{}.t"),
     "dropped_twice": ([DROP, CREATE, DROP], "{}.t"),
     "renamed": (["RENAME TABLE t TO U", "DROP TABLE u", CREATE, DROP], "{}.U"),
     "whole": (["DROP DATABASE {}"], "{}.t"),

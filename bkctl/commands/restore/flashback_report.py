@@ -53,17 +53,16 @@ def _describe(found: Flashback) -> str:
             "The exceptions are the partitions that were removed or replaced earlier "
             f"({_listed(names)}); restore those with --partition"
         )
-    if any(each.startswith("RENAME") for each in found.after_restore):
-        sentences.append("During a RENAME TABLE below, keep clients away from that table")
-    if found.after_restore == found.statements:
-        sentences.append(f"To get the rows back without a restore, run: {_sql(found.statements)}")
-        return ". ".join(sentences)
-    sentences.append(f"To get the rows back, stop this restore, and run: {_sql(found.statements)}")
-    # After another DROP of that name, FLASHBACK would return the restored copy.
-    return (
-        f"{'. '.join(sentences)} If the restore has already taken the name, drop nothing, and run: "
-        f"{_sql(found.after_restore)}"
+    sentences.append(
+        "TiDB can reject the following, as releases after 8.5.8 do for tables with foreign keys, "
+        "so give up the restore only after it has worked"
     )
+    text = f"{'. '.join(sentences)}. To get the rows back, run: {_sql(found.statements)}"
+    if found.after_restore == found.statements:
+        return text
+    # After another DROP of that name, FLASHBACK would return the restored copy.
+    then = f", and run: {_sql(found.after_restore)}" if found.after_restore else ""
+    return f"{text} If the restore has already taken the name, drop nothing{then}"
 
 
 def _listed(names: Sequence[str]) -> str:

@@ -8,6 +8,9 @@ Each reads the definition at the job's start, so it fails once the GC safe point
 time, and returns no partition that was dropped earlier. A table's database must exist under its old
 ID. Tables are matched by their IDs, never by their names.
 
+No statement renames a live table, because the application's writes would fail meanwhile, and for
+good if TiDB rejected the next statement.
+
 The DDL history is a hash by job ID. It is read backwards, and only if a selected table is gone.
 Source: TiDB's executor/ddl.go, util/gcutil and store/gcworker, which agree here from 6.5 to 8.5.
 """
@@ -207,6 +210,7 @@ class _Search:
         lost: list[tuple[TableName, str]] = []
         steps: list[tuple[_Drop, str]] = []
         times = []
+        in_use = {*schemas.names_in(database_id).values()}
         for drop in drops:
             for each, info in self._definitions(drop, database):
                 wanted = {
@@ -217,6 +221,9 @@ class _Search:
                 gone = [name for id, name in wanted.items() if id not in info.physical_ids]
                 if gone and len(gone) == len(wanted):
                     continue
+                if drop is not dropped and drop.is_hidden and info.name.lower() in in_use:
+                    continue
+                in_use.add(info.name.lower())
                 names.append(each.old_name)
                 lost += ((each.old_name, name) for name in gone)
                 times.append(drop.job.start_ts)
@@ -233,8 +240,8 @@ class _Search:
                 first = [f"FLASHBACK DATABASE {quoted(database.name)}{_to(database.name, name)}"]
             used = {*schemas.names_in(database_id).values()}
             used |= {table for each, table in restored if each == name.lower()}
-            rest = (each for step in steps for each in _table_statements(*step, name, used))
-            return *gc.preparation, *first, *rest
+            rest = [_table_statement(*step, name, used) for step in steps]
+            return (*gc.preparation, *first, *rest) if all(rest) else ()
 
         passes_at = gc.earliest_pass(min(times))
         return Flashback(
@@ -257,27 +264,20 @@ class _Search:
             yield tables[info.id], info
 
 
-def _table_statements(drop: _Drop, name: str, database: str, used: set[str]) -> Iterator[str]:
-    """Yield the statements that bring a table back under a name that is not yet `used`."""
+def _table_statement(drop: _Drop, name: str, database: str, used: set[str]) -> str:
+    """Return the statement that brings a table back under a name that is not yet `used`, or ""."""
     free = _free_name(name, used)
     used.add(free.lower())
-    old = quoted(database, name)
     if not drop.is_hidden:
-        yield f"FLASHBACK TABLE {old}{_to(name, free)}"
-    elif free == name:
-        yield f"RECOVER TABLE BY JOB {drop.job.id}"
-    else:
-        aside = quoted(database, _free_name(name, used, "aside"))
-        yield f"RENAME TABLE {old} TO {aside}"
-        yield f"RECOVER TABLE BY JOB {drop.job.id}"
-        yield f"RENAME TABLE {old} TO {quoted(database, free)}, {aside} TO {old}"
+        return f"FLASHBACK TABLE {quoted(database, name)}{_to(name, free)}"
+    return f"RECOVER TABLE BY JOB {drop.job.id}" if free == name else ""
 
 
-def _free_name(name: str, used: Collection[str], word: str = "flashback") -> str:
+def _free_name(name: str, used: Collection[str]) -> str:
     """Return `name`, or else a name like `name_flashback`, that is not in the lower-case `used`."""
     if name.lower() not in used:
         return name
-    suffixes = (f"_{word}{number if number > 1 else ''}" for number in count(1))
+    suffixes = (f"_flashback{number if number > 1 else ''}" for number in count(1))
     names = (name[: _MAX_NAME - len(each)] + each for each in suffixes)
     return next(each for each in names if each.lower() not in used)
 

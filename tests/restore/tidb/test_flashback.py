@@ -95,7 +95,7 @@ def test_a_dropped_table_gets_statements_for_before_and_after_the_restore(shop, 
     shop.remove()
     told = shop.restore(*options)
     assert "GC may remove them in 2h00m." in told
-    assert f"stop this restore, and run: {STATEMENT};" in told
+    assert f"only after it has worked. To get the rows back, run: {STATEMENT};" in told
     assert f"drop nothing, and run: {STATEMENT} TO `orders_flashback`;" in told
 
 
@@ -132,17 +132,23 @@ def test_a_truncated_table_gets_a_free_name(shop):
     shop.gc["tikv_gc_enable"] = "false"
     told = shop.restore("--dry-run", "--rename", "shop.orders=shop.old")
     assert "GC is off" in told
-    assert f"without a restore, run: {STATEMENT} TO `orders_flashback2`;" in told
+    assert f"rows back, run: {STATEMENT} TO `orders_flashback2`;" in told
 
 
-@pytest.mark.parametrize("state", [6, 5])
-def test_a_later_drop_of_the_name_needs_the_job_even_if_it_failed(shop, state):
-    job = shop.remove()
-    shop.tidb.create_table("shop", "orders")
-    shop.remove(state=state)
-    told = shop.restore("--dry-run", "--rename", "shop.orders=shop.old")
-    assert f"RECOVER TABLE BY JOB {job};" in told
-    assert "FLASHBACK" not in told
+@pytest.mark.parametrize("options", [(), ("--rename", "shop.orders=shop.old")])
+def test_a_later_drop_of_the_name_needs_the_job(shop, options):
+    job = shop.remove(TRUNCATE)
+    shop.remove()
+    told = shop.restore("--dry-run", *options)
+    assert told.count("run: ") == told.count(f"run: RECOVER TABLE BY JOB {job};") == 1
+    assert ("drop nothing" in told) == (not options)
+
+
+@pytest.mark.parametrize(("kind", "state"), [(DROP, 5), (TRUNCATE, 6)])
+def test_no_statement_moves_a_live_table_aside(shop, kind, state):
+    shop.remove(TRUNCATE)
+    shop.remove(kind, state)
+    assert "TiDB still has" not in shop.restore("--dry-run", "--rename", "shop.orders=shop.old")
 
 
 @pytest.mark.parametrize("partition", [None, "p0", "p1"])
