@@ -29,6 +29,7 @@ from bkctl.commands.restore.to_cluster import into_cluster
 from bkctl.commands.restore.to_directory import into_directory
 from bkctl.commands.restore.to_tidb import check_table_options, into_tidb
 from bkctl.commands.restore.ways_out import fitting_advice
+from bkctl.commands.runtime.drop_summary import dropped_ids
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 from bkctl.process.host.capacity import cores
@@ -266,7 +267,7 @@ def _check_cluster(
         check_table_options(request)
         renames = Renames.parse(options.tidb.rename or ())
         tables = TablesRequest(request, server, renames, preview.empty_indexes, tell_of_flashbacks)
-        tables = replace(tables, replaces=bool(options.tidb.replace))
+        tables = replace(tables, replaces=bool(options.tidb.replace), dropped_ids=dropped_ids())
         check_tables(tables, dry_run=options.dry_run)
     elif options.cluster.as_new:
         check_put_back(request)

@@ -39,10 +39,12 @@ class SqlFiles(Struct, frozen=True):
             page.line(f"All SQL that is left to you is in this file. Review and run: {self.all}")
 
 
-def save_sql(parts: Sequence[LeftSql], run_id: str, *, as_json: bool = False) -> SqlFiles:
+def save_sql(
+    parts: Sequence[LeftSql], run_id: str, *, as_json: bool = False, stops_ttl: bool = True
+) -> SqlFiles:
     """Save the statements in place of an earlier run's, or show them in a warning if that fails.
 
-    With --warnings-only, which drops the summary, a warning says that TTL is off.
+    With --warnings-only, which drops the summary, a warning says if the restore `stops_ttl`.
     """
     from bkctl.restore.left_sql import Phase, script_lines, write_script
 
@@ -72,7 +74,7 @@ def save_sql(parts: Sequence[LeftSql], run_id: str, *, as_json: bool = False) ->
             + f". Review and run: {private(sql)}" * bool(sql),
         )
         return SqlFiles()
-    if ttl and quiet.shows_warnings():
+    if ttl and stops_ttl and quiet.shows_warnings():
         log.warning(
             "settings",
             "TTL is off in restored tables. When TTL jobs may delete expired rows again, review "

@@ -21,6 +21,7 @@ from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.command_reporting import finish
 from bkctl.commands.runtime.cross_check import print_cross_check
+from bkctl.commands.runtime.drop_summary import dropped_ids
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
@@ -126,7 +127,15 @@ def into_tidb(
     check_table_options(request)
     renames, tell = Renames.parse(tidb.rename or ()), None if log_spec else tell_of_flashbacks
     tables = TablesRequest(
-        request, server, renames, empty_indexes, tell, log_spec, bool(tidb.replace), bool(then)
+        request,
+        server,
+        renames,
+        empty_indexes,
+        tell,
+        log_spec,
+        bool(tidb.replace),
+        bool(then),
+        dropped_ids(),
     )
     if dry_run:
         result = plan_tables(tables)
@@ -137,7 +146,10 @@ def into_tidb(
                 interrupts.settle()
     damage_report.warn_of_damage(what, result.plan)
     damage_report.warn_of_gaps(what, result.plan)
-    files = SqlFiles() if dry_run else save_sql(result.left_sql, result.run_id, as_json=as_json)
+    files = SqlFiles()
+    if not dry_run:
+        left, stops_ttl = result.left_sql, result.stops_ttl
+        files = save_sql(left, result.run_id, as_json=as_json, stops_ttl=stops_ttl)
     fields = _document(request, result)
     fields |= files.fields() | {"ttl_file": files.ttl and str(files.ttl)}
     warn_of_skipped(result.plan.warnings)
@@ -147,6 +159,7 @@ def into_tidb(
         page = Page.of_stdout()
         _print(page, request, result, dry_run=dry_run)
         print_replacement(page, result.replacement, dry_run=dry_run)
+        _print_put_back(page, result.statements, files.all)
         _print_ttl(page, result, files.ttl)
         files.print(page)
     for message in (*result.problems, *result.notes):
@@ -247,10 +260,15 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     _print_tables(page, result.tables)
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
-    if result.statements:
-        page.line("To put the rows back, run these statements once, in one session.")
+
+
+def _print_put_back(page: Page, statements: Sequence[str], file: Path | None) -> None:
+    if statements:
+        is_listed = file is None or len(statements) <= _MAX_SHOWN
+        which = "these statements" if is_listed else "the saved statements"
+        page.line(f"To put the rows back, run {which} once, in one session.")
         page.line("A live row stays as it is, also if a restored row has one of its unique keys.")
-        damage_report.print_sql(page, result.statements)
+        damage_report.print_sql(page, statements if is_listed else ())
 
 
 def _print_tables(page: Page, tables: Sequence[RestoredTable]) -> None:

@@ -10,6 +10,14 @@ from bkctl.user_data import private
 _MOST_LISTED = 5
 
 
+def dropped_ids() -> frozenset[int] | None:
+    """Return the tables and partitions known to be removed, or None without --before-drop."""
+    if (moment := knowledge().moment) is None:
+        return None
+    drops = moment.statement.drops if moment.statement else ()
+    return frozenset(id for each in drops for id in each.old_ids)
+
+
 def drop_fields() -> dict[str, object]:
     """Return the JSON field `before_drop` if the command has that option."""
     if (moment := knowledge().moment) is None:

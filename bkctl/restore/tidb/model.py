@@ -24,7 +24,8 @@ class Flashback(Struct, frozen=True):
 
     - `dropped_ts`: the time of their first DROP or TRUNCATE.
     - `seconds_left`: the least time until GC passes it, or None if GC is off.
-    - `after_restore`: the statements for a cluster in which the restore has taken its names.
+    - `after_restore`: the statements for a cluster in which the restore has taken its names, if
+      any work there.
     - `lost_partitions`: the tables' partitions in the backup that the statements do not return.
     """
 
@@ -58,6 +59,8 @@ class TablesRequest(Struct, frozen=True):
     - `log`: the log backup that the user has named, which may be that of the cluster's task.
     - `replaces`: whether --replace allows the restore to replace what exists in the cluster.
     - `has_accounts`: whether the command restores accounts after the tables.
+    - `dropped_ids`: with --before-drop, the tables and partitions that the statement is known to
+      have removed.
     """
 
     into: ClusterRequest
@@ -68,6 +71,7 @@ class TablesRequest(Struct, frozen=True):
     log: StorageSpec | None = None
     replaces: bool = False
     has_accounts: bool = False
+    dropped_ids: frozenset[int] | None = None
 
 
 class RestoredTable(Struct, frozen=True):
@@ -149,11 +153,12 @@ class TablesResult(Struct, frozen=True):
     `taken_up` is the size of the keys and values that an earlier, interrupted restore had loaded.
     `warnings` are about the cluster's log backup tasks and changefeeds. `orphans` has an entry for
     each foreign key between a restored table and a live one. `notes` are further warnings.
-    `pairs_read` counts the pairs that were compared. `statements` put the rows of single
-    partitions back into the live tables. `run_id` identifies the cluster and the selection,
+    `pairs_read` counts the pairs that were compared. `statements` put the rows that the live
+    tables have lost back into them. `run_id` identifies the cluster and the selection,
     and with --replace is the same for every backup.
     `bypasses_subscriber` means that a log backup task or a changefeed lacks ingested rows.
-    `left_sql` has all statements that the user has to run.
+    `left_sql` has all statements that the user has to run. `stops_ttl` is false if TTL is off only
+    in tables that replace ones in which it was off too.
     """
 
     plan: RestorePlan
@@ -175,6 +180,7 @@ class TablesResult(Struct, frozen=True):
     bypasses_subscriber: bool = False
     left_sql: tuple[LeftSql, ...] = ()
     replacement: Replacement | None = None
+    stops_ttl: bool = True
 
     @property
     def needs_attention(self) -> bool:

@@ -1,4 +1,4 @@
-"""Writes the statements that copy the rows of restored partitions into the live table.
+"""Writes the statements that copy the rows of a restored table or partition into the live table.
 
 EXCHANGE PARTITION would discard the rows that were written since, and TiDB refuses it for a table
 with a global index. REORGANIZE PARTITION can duplicate rows that clients update (tidb#59680).
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import product
 from typing import Any
 
@@ -28,8 +28,11 @@ from bkctl.tidb.rewrite.write_rules import (
     TIDB_SETTINGS,
     UTC,
     WriteRules,
+    describe_full_counter,
+    exact_value,
     offset_at,
 )
+from bkctl.tidb.schema.allocators import auto_random_mask
 from bkctl.tidb.schema.ddl import LIST, RANGE, partition_definition, quoted, string_literal
 from bkctl.tidb.schema.partial_indexes import without_partial_indexes
 from bkctl.tidb.schema.repair_statements import free_index_name
@@ -49,7 +52,11 @@ _ROW_ID = "_tidb_rowid"
 
 
 class PutBack:
-    """Plans the statements for `copy`, which is now called `name`. `notes` are for the user."""
+    """Plans the statements for `copy`, which is now called `name`. `notes` are for the user.
+
+    Of a whole table's copy, they insert the table or the partitions whose IDs are `lost`. Unless it
+    `has_parents`, the live table refers to itself, or to a table whose rows come later.
+    """
 
     def __init__(
         self,
@@ -59,9 +66,13 @@ class PutBack:
         live: Table,
         *,
         is_same_cluster: bool,
+        lost: Collection[int] = (),
+        has_parents: bool = True,
     ) -> None:
         self._sql, self._copy, self._name, self._live = sql, copy, name, live
         self._source, self._target = quoted(*copy.new_name), quoted(*copy.old_name)
+        self._ids, self._has_parents = {*(copy.partition_ids or lost)}, has_parents
+        self._is_whole = copy.table.id in self._ids
         self._old, self._rules = Expressions(copy.table), WriteRules(live)
         self._zone = sql.server_zone if self._rules.needs_zone else UTC
         # A table that was created again has unrelated column IDs and row IDs. In another cluster,
@@ -84,13 +95,17 @@ class PutBack:
         # Between equal types, a lenient mode has nothing to adjust.
         pairs = ((old, self._rules.columns[name]) for name, old in self._matches.items())
         is_lenient = all(_type(old) == _type(new) for old, new in pairs)
-        values = dict(self._values())
+        values = dict(self._values(f"{self._source}." if self._surviving else ""))
         is_lenient &= len(values) == len(self._rules.written)
         is_lenient &= all(each in _generated(self._copy.table) for each in _generated(self._live))
         mode = self._rules.lenient_mode if is_lenient else STRICT_MODE
+        checks = f", foreign_key_checks = {self._has_parents:d}" * bool(self._live.foreign_keys)
         yield (
-            f"SET SESSION autocommit = 1, time_zone = '{UTC}', {TIDB_SETTINGS}, sql_mode = '{mode}'"
+            f"SET SESSION autocommit = 1, time_zone = '{UTC}', {TIDB_SETTINGS}, "
+            f"sql_mode = '{mode}'{checks}"
         )
+        if self._is_whole:
+            yield from self._raise_counters()
         if self._live.ttl is not None and self._live.ttl.enable:
             self.notes.append(
                 "the statements turn the live table's TTL off, which would delete the expired rows "
@@ -113,6 +128,68 @@ class PutBack:
                 f"{', '.join(values.values())} FROM {source}{where} "
                 f"ON DUPLICATE KEY UPDATE {last} = {last}"
             )
+
+    def _raise_counters(self) -> Iterator[str]:
+        """Yield the statements that keep the application from getting the old rows' IDs.
+
+        A new or truncated table counts from 1. An INSERT moves only its own server's block of IDs
+        past the inserted ones, whereas ALTER TABLE makes every server take a new block.
+        """
+        old, live = self._copy.table, self._live
+        if old.auto_increment_column and live.auto_increment_column and old.auto_inc_id > 1:
+            raised = replace(live, auto_inc_id=max(old.auto_inc_id, live.auto_inc_id))
+            if not describe_full_counter(raised, ""):
+                yield f"ALTER TABLE {self._target} AUTO_INCREMENT={raised.auto_inc_id}"
+        if live.auto_random_bits and 1 < old.auto_rand_id < auto_random_mask(live):
+            next_id = max(old.auto_rand_id, live.auto_rand_id)
+            yield f"ALTER TABLE {self._target} AUTO_RANDOM_BASE={next_id}"
+
+    @property
+    def live_rows(self) -> str:
+        """The FROM clause for all rows of the live table."""
+        return self._target + without_partial_indexes(self._live)
+
+    def colliding(self, name: str, *, if_different: bool = False) -> str:
+        """Return a FROM clause for the rows to insert that have a live row's unique key, or "".
+
+        `name` is the copy's. `if_different` leaves out the rows that equal that live row.
+        """
+        pairs = ((self._rules.columns[own], old) for own, old in self._matches.items())
+        values = [(exact_value(new), exact_value(old)) for new, old in pairs if if_different]
+        tests = []
+        for key in self._unique_keys():
+            # With these names for the live columns, all other names are those of the copy.
+            live = ", ".join(f"{own} AS bkctl_{n}" for n, (own, _) in enumerate((*key, *values)))
+            terms = [f"bkctl_{n} = {old}" for n, (_, old) in enumerate(key)]
+            same = (f"bkctl_{n} <=> {old}" for n, (_, old) in enumerate(values, len(key)))
+            terms += [f"NOT ({' AND '.join(same)})"] * if_different
+            rows = f"(SELECT {live} FROM {self.live_rows}) AS l"
+            tests.append(f"EXISTS (SELECT 1 FROM {rows} WHERE {' AND '.join(terms)})")
+        return f"{name}{self._lost_partitions} WHERE {' OR '.join(tests)}" if tests else ""
+
+    def _unique_keys(self) -> Iterator[list[tuple[str, str]]]:
+        """Yield the live table's unique keys, each part as SQL for a live and an old row."""
+        live, values = self._live, dict(self._values(""))
+        keys = [[(e.name.folded, -1) for e in live.primary_columns]] if live.pk_is_handle else []
+        unique = (each for each in live.indexes if each.is_unique)
+        keys += ([(e.name.folded, e.length) for e in each.columns] for each in unique)
+        for key in keys:
+            parts = []
+            for name, length in key:
+                column = self._rules.columns[name]
+                generated = column.generated_expr_string and f"({column.generated_expr_string})"
+                own = generated or quoted(column.name.text)
+                if not (old := generated or values.get(own)):
+                    break  # The row gets a new value.
+                cut = f"LEFT({own}, {length})", f"LEFT({old}, {length})"
+                parts.append((own, old) if length < 0 else cut)
+            else:
+                yield parts
+
+    @property
+    def _lost_partitions(self) -> str:
+        """The clause that selects the rows to insert, if the copy has others too."""
+        return "" if self._is_whole or self._copy.partition_ids else _only(self._restored)
 
     def _match_columns(self) -> Iterator[tuple[str, Column]]:
         """Yield the name of each live column whose values the copy has, and the copy's column."""
@@ -137,9 +214,8 @@ class PutBack:
                     self.notes.append(f"column {name} is assumed to have been converted since")
                 yield new.name.folded, old
 
-    def _values(self) -> Iterator[tuple[str, str]]:
+    def _values(self, prefix: str) -> Iterator[tuple[str, str]]:
         """Yield the columns to insert, each with the expression for its value."""
-        prefix = f"{self._source}." if self._surviving else ""
         for each in self._rules.written:
             if old := self._matches.get(each.name.folded):
                 yield quoted(each.name.text), prefix + quoted(old.name.text)
@@ -161,11 +237,11 @@ class PutBack:
         """The live partitions, by ID, in which only row IDs tell the old rows that are left."""
         has_row_ids = self._is_same and not self._copy.table.is_clustered
         found = self._live.partitions if has_row_ids and not self._has_key else ()
-        return {e.id: quoted(e.name.text) for e in found if e.id in self._copy.partition_ids}
+        return {e.id: quoted(e.name.text) for e in found if e.id in self._ids}
 
     @property
     def _restored(self) -> list[PartitionDefinition]:
-        return [e for e in self._copy.table.partitions if e.id in self._copy.partition_ids]
+        return [e for e in self._copy.table.partitions if e.id in self._ids]
 
     def _doubles_no_rows(self) -> bool:
         """Return False, with a note, if the live table has old rows that nothing would skip.
@@ -174,7 +250,7 @@ class PutBack:
         IDs. Row IDs cannot tell those rows: they may have changed, or belong to new rows.
         """
         unmatched = [e for e in self._restored if e.id not in self._surviving]
-        if self._has_key or not unmatched:
+        if self._has_key or not (unmatched or self._is_whole):
             return True
         # After a change of the layout, even a partition with an old name can have other values.
         heirs = unmatched if _layout(self._copy.table) == _layout(self._live) else []
@@ -215,14 +291,14 @@ class PutBack:
         restored = self._restored
         if not self._has_key:
             note = "without a unique key on NOT NULL columns, a second run inserts the rows twice"
-            if len(surviving) < len(restored):
+            if self._is_whole or len(surviving) < len(restored):
                 note += (
                     ". No live row equals one of them; if some were updated rather than lost, "
                     "delete those from the copy first"
                 )
             self.notes.append(note)
         if not surviving:
-            yield source
+            yield source + self._lost_partitions
         for each in restored if surviving else ():
             own = f"{source} PARTITION ({quoted(each.name.text)})"
             if each.id in surviving:
@@ -315,7 +391,7 @@ class PutBack:
             return
         names = {each.name.folded for each in live.partitions}
         for number, each in enumerate(table.partitions):
-            if each.id in self._copy.partition_ids and each.name.folded not in names:
+            if each.id in self._ids and each.name.folded not in names:
                 at = _successor(old.type, table.partitions[: number + 1], live.partitions)
                 if at == len(live.partitions):
                     yield partition_definition(old.type, each)

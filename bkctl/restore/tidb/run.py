@@ -57,6 +57,7 @@ from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.loading.load import LAYOUT, TableLoader
 from bkctl.restore.tidb.loading.log_copies import LogCopies
 from bkctl.restore.tidb.loading.verify import TableVerifier
+from bkctl.restore.tidb.lost_rows import LostRows
 from bkctl.restore.tidb.model import Orphans, RestoredTable, TablesRequest, TablesResult
 from bkctl.restore.tidb.objects.backed_up_tables import (
     BackedUpTables,
@@ -90,7 +91,6 @@ from bkctl.restore.tidb.progress import (
     json_digest,
     restore_digest,
 )
-from bkctl.restore.tidb.put_back import PutBack
 from bkctl.restore.tidb.replacing.replace_tables import Replacer
 from bkctl.restore.tidb.replacing.run_lease import showing_life
 from bkctl.restore.tidb.resume import ResumeInspector, UnloadedTable, adopt_objects, load_remaining
@@ -98,6 +98,7 @@ from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.restore.tidb.settings.set_statistics import set_statistics
 from bkctl.restore.tidb.settings.settings_sql import SettingsSql
 from bkctl.restore.tidb.settings.ttl import enable_ttl, set_ttl
+from bkctl.restore.tidb.taken_names import taken_names_error
 from bkctl.tidb.rewrite.compare_created import differences, losses
 from bkctl.tidb.rewrite.id_mapping import describe_reordering, indexes_to_rebuild
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
@@ -111,7 +112,7 @@ from bkctl.verdict.decision import is_doubt
 from bkctl.verdict.notice import Message, Notify, routine
 
 OPTIONAL_STEP_SECONDS = 60.0
-"""How long all tables together wait for ANALYZE, and how long for the counts of orphans."""
+"""How long all tables together wait for ANALYZE, and how long for each kind of count."""
 
 
 def plan_tables(request: TablesRequest) -> TablesResult:
@@ -202,7 +203,7 @@ class _TableRestore:
         self._changed: list[str] = []
         self._notes: list[Message] = []
         self._caution = warn or self._notes.append
-        self._statements: list[str] = []
+        self._lost = LostRows(request, self._pd, self._sql, plan.chain[-1].facts.cluster_id)
         self._orphans: list[Orphans] = []
         self._continues = False
         self._taken_up = 0
@@ -273,8 +274,8 @@ class _TableRestore:
             raise self._checkpoint.missing_error()
         if self._request.replaces:
             self._plan_replacement()
-        else:
-            self._tables.check_absent()
+        elif taken := self._tables.taken():
+            raise taken_names_error(self._request, self._tables, taken, self._lost.lost_ids(taken))
         require_checks(self._sql, self._tables, into.what.verdict, self._caution)
 
     def _plan_replacement(self) -> None:
@@ -368,7 +369,8 @@ class _TableRestore:
             return
         if not self._request.replaces and any(self._records[e].old_id for e in tables.published):
             refusal = UsageError("cannot resume: the earlier run has begun to replace tables")
-            raise refusal.advising(Advice("To finish that", {"replace": True}))
+            rows = "the tables that the earlier run was told to replace"
+            raise refusal.advising(Advice("To finish that", {"replace": True}, destroys=rows))
         if is_preview:
             return
         if resumes:
@@ -475,7 +477,7 @@ class _TableRestore:
             self._check_renames()
             self._record_logged(created)
             self._mark_as_loaded(created, is_finished=True)
-            self._plan_put_back()
+            self._lost.plan(self._tables, self._passed, OPTIONAL_STEP_SECONDS)
             interrupts.settle()
             self._publish(created)
         except BaseException as e:
@@ -717,30 +719,10 @@ class _TableRestore:
             record = LoadedTables(self._pd.tso(), self._plan.end_ts, ids, is_finished)
             write_marker(self._stores, *record.pair)
 
-    def _plan_put_back(self) -> None:
-        """Write the statements that copy restored partitions into the live tables."""
-        copies = [
-            e
-            for e in self._tables.remaining
-            if e.partition_ids and e.new_name not in self._problems
-        ]
-        live = read_tables(self._pd, (each.old_name for each in copies)) if copies else {}
-        is_same_cluster = self._plan.chain[-1].facts.cluster_id == self._pd.cluster_id
-        for each in copies:
-            if each.old_name in live:
-                is_renamed = each.new_name in self._tables.published
-                name = quoted(*(each.new_name if is_renamed else self._tables.temporary_name(each)))
-                with sql_phase(f"TiDB is examining the rows of {each.display_name}"):
-                    put_back = PutBack(
-                        self._sql, each, name, live[each.old_name], is_same_cluster=is_same_cluster
-                    )
-                    self._statements += (statements := put_back.statements())
-                if not statements:
-                    self._changed.append(
-                        f"table {each.display_name}: no statements put its rows back into the "
-                        "live table; see its notes, and copy the rows with INSERT ... SELECT"
-                    )
-                self._tables.notes[each.new_name] += put_back.notes
+    @property
+    def _passed(self) -> list[ChosenTable]:
+        """The tables that are restored, and have failed no check."""
+        return [each for each in self._tables.remaining if each.new_name not in self._problems]
 
     def _publish(self, created: dict[TableName, Table]) -> None:
         finished = [e for e in self._tables.unpublished if e.new_name not in self._problems]
@@ -767,8 +749,7 @@ class _TableRestore:
             if each.new_name in found and each.new_name not in self._problems:
                 self._changed += describe_lost_checks(self._tables, each, found[each.new_name])
         if not self._request.into.disable_ttl:
-            done = (e for e in self._tables.remaining if e.new_name not in self._problems)
-            self._ttl_errors = enable_ttl(self._sql, done)
+            self._ttl_errors = enable_ttl(self._sql, self._passed)
             self._changed += (
                 f"table {shown_name(name)}: cannot turn its TTL on: {error}"
                 for name, error in self._ttl_errors.items()
@@ -777,7 +758,7 @@ class _TableRestore:
 
     def result(self, started_at: float) -> TablesResult:
         """Return each table's names, row count, size, notes and error, and the elapsed time."""
-        tables, inexact = [], [*self._source.problems, *self._changed]
+        tables, inexact = [], [*self._source.problems, *self._changed, *self._lost.problems]
         early = self._methods.early_warnings() if self._is_dry_run else ()
         for each in self._source.chosen:
             name = each.new_name
@@ -808,6 +789,7 @@ class _TableRestore:
             )
             if not self._records[name].is_exact:
                 inexact.append(f"table {each.display_name}: rows violate a unique index")
+        before = (self._tables.replaced.get(e.new_name) for e in self._passed if e.had_ttl)
         return TablesResult(
             self._source.plan_with_own_gaps(),
             self._pd.cluster_id,
@@ -821,7 +803,7 @@ class _TableRestore:
             orphans=tuple(self._orphans),
             space=self._estimate,
             pairs_read=self._pairs_read,
-            statements=tuple(map(private, self._statements)),
+            statements=tuple(map(private, self._lost.left_sql.statements)),
             notes=tuple(self._notes),
             run_id=self._refresh_id() if self._replacer else self._checkpoint.name,
             bypasses_subscriber=self._methods.bypasses_subscriber(),
@@ -829,6 +811,7 @@ class _TableRestore:
             replacement=None
             if self._replacer is None
             else self._replacer.result(self._problems, is_dry_run=self._is_dry_run),
+            stops_ttl=any(old is None or bool(old.ttl and old.ttl.enable) for old in before),
         )
 
     def _refresh_id(self) -> str:
@@ -841,12 +824,10 @@ class _TableRestore:
 
     def _left_sql(self, results: list[RestoredTable]) -> tuple[LeftSql, ...]:
         """Return all statements that the restore leaves to the user."""
-        done = [each for each in self._tables.remaining if each.new_name not in self._problems]
-        put_back = "Put the partitions' rows back into the live table, once and in one session:"
         return (
-            LeftSql(Phase.ROWS, tuple(self._statements), put_back),
+            self._lost.left_sql,
             LeftSql(Phase.TTL, tuple(each.enable_ttl for each in results if each.enable_ttl)),
-            *SettingsSql(self._source.settings, done, self._store_list).parts(),
+            *SettingsSql(self._source.settings, self._passed, self._store_list).parts(),
             *dict.fromkeys(e for own in self._records.values() for e in own.repairs + own.omitted),
             *self._tables.left_sql,
         )

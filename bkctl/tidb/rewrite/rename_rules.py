@@ -8,7 +8,7 @@ shop=shop_old                  rename a database; a rule for one of its tables t
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from itertools import count
 
 from msgspec import Struct
@@ -79,6 +79,15 @@ class Renames(Struct, frozen=True):
         found = self.tables.get((database.lower(), table.lower()))
         return found or (self.databases.get(database.lower(), database), table)
 
+    def limited_to(self, tables: Iterable[TableName]) -> Renames:
+        """Return only the rules that match one of `tables`."""
+        selected = set(map(_folded, tables))
+        databases = {database for database, _ in selected}
+        return Renames(
+            {name: new for name, new in self.databases.items() if name in databases},
+            {name: new for name, new in self.tables.items() if name in selected},
+        )
+
     def check_used(self, tables: Iterable[TableName]) -> None:
         """Raise UsageError if a rule matches none of `tables`, or two tables get the same name."""
         selected = {(database.lower(), table.lower()) for database, table in tables}
@@ -107,26 +116,50 @@ class Renames(Struct, frozen=True):
             seen.add(folded)
 
 
-def renaming(tables: Iterable[TableName], suffix: str, taken: Container[TableName] = ()) -> Advice:
+def renaming(
+    tables: Iterable[TableName],
+    suffix: str,
+    taken: Container[TableName] = (),
+    given: Renames | None = None,
+    others: Collection[TableName] = (),
+) -> Advice:
     """Return the advice to restore `tables` as copies, whose lower-case names are not `taken`.
 
-    Many tables are renamed by their databases, which keeps the command short.
+    In both, an empty table name stands for a database. Many tables are renamed by their databases,
+    which keeps the command short. The advice replaces the `given` rules, if any, and keeps the
+    names that they give the `others`.
     """
-    names = list(tables)
-    if len(names) > _MOST_RULES:
-        names = list(dict.fromkeys((database, "") for database, _ in names))
-
-    def rule(database: str, table: str) -> str:
+    names, old = list(tables), given or Renames({}, {})
+    databases, own = dict(old.databases), dict(old.tables)
+    if len(names) > _MOST_RULES + len(others):
+        whole = dict.fromkeys(database.lower() for database, _ in names)
+        own = {name: new for name, new in own.items() if name[0] not in whole}
+        own |= {_folded(each): old.of(*each) for each in others if each[0].lower() in whole}
+        names = [(each, "") for each in whole]
+    for name in names:
+        database, table = old.of(*name)
         stem = (table or database)[: _MAX_LENGTH - len(suffix) - 4]
+        if _folded((database, table)) != _folded(name):
+            stem = stem.rstrip("0123456789").removesuffix(f"_{suffix}")
         found = (f"{stem}_{suffix}{number if number > 1 else ''}" for number in count(1))
-        new = next(each for each in found if (database.lower(), each.lower()) not in taken)
-        sides = ((database, table), (database, new)) if table else ((database,), (new,))
-        return "=".join(
-            ".".join(each if each.isidentifier() else quoted(each) for each in side)
-            for side in sides
-        )
+        free = ((database, each) if table else (each, "") for each in found)
+        new = next(e for e in free if _folded(e) not in taken and e not in own.values())
+        if table:
+            own[_folded(name)] = new
+        else:
+            databases[name[0].lower()] = new[0]
+    rules = [f"{as_typed(name)}={as_typed(new)}" for name, new in databases.items()]
+    rules += (f"{as_typed(*name)}={as_typed(*new)}" for name, new in own.items())
+    return Advice("To restore a copy", {"rename": rules if given is None else tuple(rules)})
 
-    return Advice("To restore a copy", {"rename": [rule(*each) for each in names]})
+
+def as_typed(*names: str) -> str:
+    """Return a name as --rename, --filter and --partition take it."""
+    return ".".join(each if each.isidentifier() else quoted(each) for each in names)
+
+
+def _folded(name: TableName) -> TableName:
+    return name[0].lower(), name[1].lower()
 
 
 def with_new_names(statement: str, names: Mapping[TableName, TableName]) -> str:

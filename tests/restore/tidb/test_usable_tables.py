@@ -10,6 +10,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.tidb.rewrite import id_mapping
 from tests.support.fake_cluster.sql import SqlProblem
 from tests.support.inline_execution import inline
+from tests.support.restore.swapping import SwappingTidb
 from tests.support.restore.tables import Made, in_use, restore
 from tests.support.take_backup import backup
 from tests.tidb.made import column, meta_key, name_of, number, row_key, row_v2
@@ -61,6 +62,19 @@ def test_ttl_stays_off_and_its_statement_is_saved(made, tmp_path):
         assert "TTL_ENABLE='ON'" not in "".join(sql.statements)
     assert f"  {ENABLE};\n" in done.stdout
     assert Path(done.stdout.split()[-1]).read_text() == f"{ENABLE};\n"
+
+
+@pytest.mark.parametrize("was_on", [False, True])
+def test_a_refresh_warns_of_ttl_only_if_the_replaced_table_had_it_on(made, tmp_path, was_on):
+    refresh = *EXPIRING, "--replace", "--warnings-only"
+    with in_use(made, tmp_path) as (cluster, _, sql):
+        tidb = SwappingTidb(cluster, made.models)
+        sql.answer = tidb.answer
+        assert "TTL is off" in restore(made, cluster, sql, *refresh).stderr
+        ((name, table),) = tidb.tables.items()
+        tidb.alter(name, ttl_info=table["ttl_info"] | {"enable": was_on})
+        done = restore(made, cluster, sql, *refresh)
+    assert (done.code, "TTL is off" in done.stderr, bool(done.stderr)) == (0, was_on, was_on)
 
 
 @pytest.mark.parametrize("is_rejected", [False, True])

@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
-from bkctl.errors import Advice, UsageError
+from bkctl.errors import UsageError
 from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.tidb.loading.load import LAYOUT
 from bkctl.restore.tidb.objects.select_tables import ChosenTable, databases_of
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
-from bkctl.tidb.rewrite.rename_rules import TableName, renaming
+from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import WriteRules
 from bkctl.tidb.schema.allocators import overflows_shard_bits
 from bkctl.tidb.schema.ddl import create_database, create_statement, default_statements, quoted
@@ -32,7 +32,6 @@ from bkctl.verdict.notice import Message, Notify, routine
 
 MAX_NAME = 64
 STAMPS = 1 << 24
-_MOST_NAMED = 200
 _SYNTAX_ERROR, _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1064, 1193, 3822
 _NOT_SUPER = (1227, 8121)
 # Session variables that some TiDB versions require for creating these kinds of tables.
@@ -116,28 +115,15 @@ class NewTables:
                 "Specify a user that has it with --tidb-user"
             ) from None
 
-    def check_absent(self) -> None:
-        """Raise UsageError if tables to be restored already exist in the cluster."""
+    def taken(self) -> list[ChosenTable]:
+        """Return the tables to be restored whose names are in use in the cluster."""
         existing = self.existing(each.new_name for each in self.remaining)
-        taken = [
+        return [
             each
             for each in self.unpublished
             if folded(each.new_name) in existing
             and not (self.has(each) and self.temporary_name(each) == each.new_name)
         ]
-        if not taken:
-            return
-        names, more = ", ".join(e.display_name for e in taken[:_MOST_NAMED]), taken[_MOST_NAMED:]
-        what = f"{names} is in the cluster already"
-        if len(taken) > 1:
-            what = f"{len(taken):,} tables are in the cluster already: {names}"
-        refusal = UsageError(
-            f"{what}{f' and {len(more):,} more' * bool(more)}. Choose other names with --rename, "
-            "or swap the tables with --replace"
-        ).advising(Advice("To replace what is in the cluster", {"replace": True}))
-        if any(each.is_copy for each in taken):  # The user has chosen these names.
-            raise refusal
-        raise refusal.advising(renaming((each.old_name for each in taken), "old", existing))
 
     def existing(self, names: Iterable[TableName]) -> set[TableName]:
         """Return the tables that exist in the cluster in any database that occurs in `names`.
@@ -169,15 +155,16 @@ class NewTables:
         """Mark an earlier run's databases as unfinished if they hold only this restore's tables."""
         own = {folded(self.temporary_name(e)) for e in self.chosen if self.has(e)}
         used = {database for database, _ in self.existing((each, "") for each in names) - own}
-        unused = self._databases() - used
+        unused = self.databases() - used
         self._made_databases = [each for each in names if each.lower() in unused]
 
     def missing_databases(self) -> list[str]:
         """Return the databases that `create` will create."""
-        existing = self._databases()
+        existing = self.databases()
         return [name for name in databases_of(self.remaining) if name.lower() not in existing]
 
-    def _databases(self) -> set[str]:
+    def databases(self) -> set[str]:
+        """Return the names of the cluster's databases, in lower case."""
         return {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
 
     def create(self) -> list[ChosenTable]:
@@ -222,7 +209,7 @@ class NewTables:
                 raise
 
     def _create_databases(self) -> None:
-        existing = self._databases()
+        existing = self.databases()
         for name, document in databases_of(self.remaining).items():
             if name.lower() in existing:
                 continue
@@ -237,7 +224,7 @@ class NewTables:
 
     def create_empty_databases(self, databases: Mapping[str, Document]) -> Iterator[str]:
         """Create those of the databases that are missing, and yield a message for each failure."""
-        existing = self._databases() if databases else set()
+        existing = self.databases() if databases else set()
         for name in (each for each in databases if each.lower() not in existing):
             try:
                 self._sql.rows(create_database(databases[name], quoted(name)))
