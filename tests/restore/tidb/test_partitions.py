@@ -57,7 +57,8 @@ def test_one_partition_is_read_into_a_copy(made, tmp_path, monkeypatch):
         LocalStorage, "open", lambda self, name: files.add(name) or plain(self, name)
     )
     with in_use(made, tmp_path) as (cluster, _, sql):
-        assert "--rename shop.days=" in restore(made, cluster, sql, "monday", *ONE).stderr
+        advice = restore(made, cluster, sql, "monday", *ONE, "--replace").stderr
+        assert ("--rename shop.days=" in advice, "--replace" in advice) == (True, False)
         done = restore(made, cluster, sql, "monday", *ONE, *COPY, "--verify", "--json")
     assert (done.code, done.document["pairs_read_back"]) == (0, 5), done.stderr
     assert done.document["tables"][0]["rows"] == 5

@@ -169,10 +169,13 @@ def choose_tables(
 
 def _with_only_partitions(each: ChosenTable, info: TableInfo, wanted: TableFilter) -> ChosenTable:
     if not each.is_copy:
+        copy = renaming([each.old_name], "restored")
+        # --replace would hit a table of the new name, which the user has not selected.
+        copy = copy._replace(values={**copy.values, "replace": None})
         raise UsageError(
             f"table {each.display_name}: --partition restores only some of its rows, so the copy "
             "needs another name"
-        ).advising(renaming([each.old_name], "restored"))
+        ).advising(copy)
     note = f"it has only the rows of these partitions: {private(', '.join(wanted.partitions))}"
     return replace(each, partition_ids=info.selected_ids(wanted), notes=(*each.notes, note))
 
