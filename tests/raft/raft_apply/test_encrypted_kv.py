@@ -159,5 +159,5 @@ def test_raft_log_that_contradicts_its_entry_is_refused(cut_store: Path) -> None
         "ranges", "--db", store.path, "--region-map", "store", "--master-key", store.key_file
     )
     assert refused.code == CorruptionError.exit_code
-    assert len(refused.stderr.strip().splitlines()) == 1
+    assert len(refused.stderr.strip().splitlines()) == 2  # The second line advises the doctor.
     assert "raft-engine" in refused.stderr

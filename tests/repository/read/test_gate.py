@@ -70,7 +70,7 @@ def test_a_wrong_backup_is_refused_however_it_is_reached(repo, tmp_path):
         for command in "restore", "export":
             done = bkctl(command, *choice, "--to", out, "--jobs", 1)
             assert (done.code, out.exists()) == (5, False), done.stderr
-            assert "without a finding is good. To continue" in done.stderr
+            assert "without a finding is good\nbkctl: To continue" in done.stderr
     assert bkctl("merge", "next", "--storage", repo, "--name", "again").code == 5
     window = "--start-ts", ago(8.5), "--end-ts", ago(5), "--storage", repo
     for command in "changes", "undo":
