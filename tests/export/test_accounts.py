@@ -14,7 +14,16 @@ from tests.support.fake_cluster.sql import SqlProblem, SqlServer
 from tests.support.integration.sql_scripts import mysql_client
 from tests.support.partial_backups import make_partial
 from tests.support.real_stores import real_backups
-from tests.support.tidb.accounts import HASH, SAMPLE, backed_up_accounts, drop_account, edge, user
+from tests.support.tidb.accounts import (
+    HASH,
+    SAMPLE,
+    TAKEOVERS,
+    backed_up_accounts,
+    drop_account,
+    edge,
+    user,
+    with_takeovers,
+)
 from tests.tidb.made import number, row_key
 
 CORRUPT = b"\x80\x00\x09\x00\x00\x00" + HASH.encode()[:3]
@@ -101,6 +110,8 @@ def test_a_pattern_without_an_account_does_not_succeed(tmp_path):
     assert export(tmp_path, "--accounts", "ap%").code == 2
     done = export(tmp_path, "--accounts", "app", "--accounts", "typo", "--dry-run")
     assert (done.code, "typo: no account matches" in done.stderr) == (8, True)
+    done = export(tmp_path, "--accounts", "*", "--accounts", "!app@localhost", "--dry-run")
+    assert (done.code, "it excludes no account" in done.stderr) == (8, True)
     assert export(tmp_path, "--accounts", "app", "--filter", "test.*").code == 2
     assert not (tmp_path / "out").exists()
 
@@ -146,7 +157,7 @@ def test_backups_of_br_and_its_log(tmp_path):
         assert list(created(tmp_path / name)) == ["root"]
 
 
-def load(folder, errors):
+def load(folder, errors, address="127.0.0.1", lifetime=0):
     """Run load.sh; `errors` maps the starts of statements to their error numbers."""
 
     def answer(statement):
@@ -154,7 +165,7 @@ def load(folder, errors):
             if statement.startswith(start):
                 raise SqlProblem(code, f"rejected: {statement}")
         if "'ready'" in statement:
-            return [["ready", 1, "root@%", "127.0.0.1"]]
+            return [["ready", 1, "root@%", address, lifetime]]
         return [["stage ended"]] if "'stage '" in statement else []
 
     with SqlServer(answer) as server:
@@ -186,24 +197,24 @@ def test_the_script_skips_what_it_has_not_created_and_goes_on(tmp_path):
         "error: account 'limited'@'%': this TiDB ignores MAX_USER_CONNECTIONS",
     ]
     later = [each for each in run if not each.startswith("CREATE USER")]
-    assert [each.split()[0] for each in later] == ["CREATE", "ALTER", "GRANT", "REPLACE"]
-    assert "REQUIRE X509" in later[1]
+    assert [each.split()[0] for each in later] == ["CREATE", "ALTER", "GRANT", "ALTER", "REPLACE"]
+    assert all("REQUIRE X509" in each for each in later if each.startswith("ALTER"))
 
     done, run = load(tmp_path, {"SET sql_mode": 1231})
     assert (done.returncode, run) == (1, [])
 
 
-def test_the_script_creates_no_account_that_takes_over_its_login(tmp_path):
-    near = ["127.%", "127.0.0.0/255.0.0.0", "127.0.0.1", "localhost"]
-    far = ["%", "10.%", "127.0.0.11"]
-    users = [user("root", Host=each, Super_priv="Y") for each in near + far]
-    backed_up_accounts(tmp_path, {"user": [*users, user("rooted", Host="127.%")]})
+@pytest.mark.parametrize("client", sorted({each[0] for each in TAKEOVERS}))
+def test_the_script_creates_no_account_that_takes_over_its_login(tmp_path, client):
+    tables, near = with_takeovers(client)
+    backed_up_accounts(tmp_path, {"user": [*tables["user"], user("root", Super_priv="Y")]})
     assert export(tmp_path, "--accounts", "*").code == 0
-    done, run = load(tmp_path, {})
+    done, run = load(tmp_path, {}, client)
     assert done.returncode == 8
-    assert re.findall(r"'root'@'(.*)' was left out", done.stderr) == near
-    assert re.findall(r"'root'@'(.*?)'", " ".join(run)) == far * 2
-    assert any("'rooted'" in each for each in run)
+    assert set(re.findall(r"account (.*) was left out", done.stderr)) == near
+    names = re.findall(r"'\w+'@'.*?'", " ".join(run))
+    assert near.isdisjoint(names)
+    assert len(names) == 2 * (len(tables["user"]) + 1 - len(near))
 
 
 def test_the_script_renews_no_password_that_the_default_lifetime_has_expired(tmp_path):
@@ -212,3 +223,9 @@ def test_the_script_renews_no_password_that_the_default_lifetime_has_expired(tmp
     done, (_, update) = load(tmp_path, {})
     assert done.returncode == 0
     assert re.match("UPDATE .* password_last_changed = '2020-01-02' WHERE user = 'app'", update)
+
+    for lifetime in (0, 90):
+        done, run = load(tmp_path, {"UPDATE": 1142}, lifetime=lifetime)
+        assert done.returncode == 8
+        assert run[2:] == ["ALTER USER 'app'@'%' REQUIRE NONE ACCOUNT LOCK"] * bool(lifetime)
+        assert ("the account was locked" in done.stderr) == bool(lifetime)

@@ -24,7 +24,7 @@ from bkctl.restore.tidb.replacing import carry_over
 from bkctl.restore.tidb.settings.omissions import OmittedSettings
 from bkctl.restore.tidb.settings.settings_sql import SettingsSql
 from bkctl.tidb.accounts.model import GRANT_OPTION, Account, AccountName, Grant, Login
-from bkctl.tidb.accounts.statements import login_steps, privilege_steps
+from bkctl.tidb.accounts.statements import group_steps, lock_step, login_steps, privilege_steps
 from bkctl.tidb.rewrite.expressions import Expressions
 from bkctl.tidb.rewrite.write_rules import WriteRules, describe_full_counter, survives_in
 from bkctl.tidb.schema import ddl, repair_statements
@@ -296,6 +296,15 @@ def test_logins_are_created_and_changed(login):
     for live, verb in ((None, "CREATE USER"), (Account(account.name), "ALTER USER")):
         steps = login_steps(account, live)
         assert noted(sql for each in steps for sql in (each.sql, *each.fallback)).startswith(verb)
+    steps = (
+        *login_steps(account, Account(account.name)),
+        *group_steps(account, Account(account.name, resource_group="web")),
+        lock_step(account),
+    )
+    statements = [sql for each in steps for sql in (each.sql, *each.fallback)]
+    noted(statements)
+    # TiDB would remove the requirement.
+    assert all(" REQUIRE " in each for each in statements if each.startswith("ALTER USER"))
 
 
 def test_the_grant_option_alone_is_granted_with_usage():

@@ -1,6 +1,7 @@
 """Accounts are read by column names, selected by patterns, renamed and written as SQL."""
 
 import json
+from contextlib import nullcontext
 
 import pytest
 
@@ -54,6 +55,27 @@ def test_an_exclusion_with_sqls_wildcard_is_refused():
         users("!adm%", "admin", "app")
     assert users("!adm*", "admin", "app") == users("!adm%", "app") == ["app"]
     assert users("!adm%", "adm%", "admin") == users("!gone@%", "admin") == ["admin"]
+
+
+@pytest.mark.parametrize(
+    ("patterns", "is_idle"),
+    [
+        ("* !ci@localhost", True),
+        ("* !CI", True),
+        ("!ci *", True),
+        ("* !ci@%", False),
+        ("app !ci", False),
+        ("* !ci ci@%", False),
+    ],
+)
+def test_an_exclusion_without_an_effect_is_reported_or_refused(patterns, is_idle):
+    def check(*, is_strict):
+        parsed = AccountPatterns.parse(patterns.split(), is_strict=is_strict)
+        return list(parsed.check_used([APP, AccountName("ci", "%")]))
+
+    assert len(check(is_strict=False)) == is_idle
+    with pytest.raises(UsageError, match="excludes no account") if is_idle else nullcontext():
+        check(is_strict=True)
 
 
 def test_names_and_hashes_stay_text():

@@ -133,7 +133,7 @@ class BackedUpAccounts(Struct, frozen=True):
         from bkctl.tidb.accounts.patterns import AccountPatterns
         from bkctl.tidb.rewrite.rename_rules import Renames
 
-        patterns, backup = AccountPatterns.parse(options.accounts or ()), what.backup
+        patterns = AccountPatterns.parse(options.accounts or (), is_strict=True)
         renames, skips = Renames.parse(options.tidb.rename or ()), what.skips_damaged
         reading = ExportRequest(
             account_rows.NOWHERE, work_dir=what.fetching.work_dir, skips_damaged=skips
@@ -141,7 +141,7 @@ class BackedUpAccounts(Struct, frozen=True):
         with (
             started_pool(1, run_range_job, account_rows.__name__) as pool,
             account_rows.needing_accounts(),
-            chain_contents(backup, account_rows.for_accounts(reading, patterns)) as contents,
+            chain_contents(what.backup, account_rows.for_accounts(reading, patterns)) as contents,
         ):
             context = RunContext(LocalExecutor(pool, 1), Listener(), lambda: False, log.tell_once)
             selection = account_rows.read_accounts(

@@ -27,10 +27,10 @@ from bkctl.tidb.accounts.statements import (
     SESSION,
     SHOWN_ERRORS,
     Step,
-    age_steps,
     group_steps,
     login_steps,
     privilege_steps,
+    steps_after_create,
 )
 from bkctl.tidb.schema.ddl import string_literal
 
@@ -62,7 +62,7 @@ file=$(dirname -- "${BASH_SOURCE[0]}")/@ACCOUNTS@
 is_partial=@PARTIAL@
 # One line for each error so far: STAGE LINE NUMBER TEXT.
 errors='none 0 0'
-# The script's own account, a tab, and the host from which it connects.
+# The script's own account, the host from which it connects, and the default lifetime of passwords.
 login=
 
 # lines STAGE: prints the statements of a stage in their own lines of the file, or the report.
@@ -75,8 +75,8 @@ lines() {
       else print label ": " what ": " text " (error " codes[from, FNR] ")"
     }
     function has(from) { return (from, FNR) in codes }
-    function may_take_login(    own, at, start, host) {
-      split(ENVIRON["login"], own, "\t")
+    BEGIN { split(ENVIRON["login"], own, "\t") }
+    function may_take_login(    at, start, host) {
       at = match(own[1], /@[^@]*$/)
       start = "account \047" substr(own[1], 1, at - 1) "\047@\047"
       host = substr(label, length(start) + 1)
@@ -99,9 +99,13 @@ lines() {
       if (is_create && (is_weak ? has("role") || has("alter") : has("create"))) skipped[label]
       is_fallback = /^-- on error / && ("rest", FNR - 1) in codes &&
         index(substr($0, 1, index($0, ":") - 1) " ", " " codes["rest", FNR - 1] " ")
+      # A password that looks new is a weaker protection only where passwords expire.
+      is_lock = is_fallback && / ACCOUNT LOCK;$/
+      if (is_lock && own[3] + 0 == 0) is_fallback = 0
     }
     stage == "report" {
       if (pending != "" && !is_fallback) print pending
+      else if (is_lock) print pending (has("fallback") ? "" : "; the account was locked")
       pending = ""
       if (is_own) print label " was left out, because it could take over the login of this " \
         "script; to create it, log in as another user"
@@ -132,7 +136,7 @@ fail() { printf 'error: %s\n' "$1" >&2 && exit 1; }
 
 # An error in the settings must stop everything, so they are first tried without --force.
 query="SELECT 'ready', tidb_version() <> '', REPLACE(CURRENT_USER(), '''', ''''''),
-  SUBSTRING_INDEX(USER(), '@', -1);"
+  SUBSTRING_INDEX(USER(), '@', -1), @@GLOBAL.default_password_lifetime;"
 answer=$({ lines settings && echo "$query"; } | "${client[@]}" --skip-force) &&
   [[ $answer == *$'ready\t1\t'* ]] ||
   fail 'nothing was loaded; check the client and its options, and that the server is TiDB'
@@ -180,7 +184,7 @@ def _sections(selection: Selection) -> Iterator[str]:
         yield _section(f"account {each.name}", steps[:1])
     for each, steps in logins:
         completion = [] if each.resource_group else steps[1:]
-        own = *age_steps(each), *privilege_steps(each), *completion
+        own = *steps_after_create(each), *privilege_steps(each), *completion
         yield _section(f"account {each.name}", own)
     for group in selection.groups:
         step = Step("CREATE RESOURCE GROUP", group.create_statement())

@@ -6,7 +6,8 @@ usable with its last statement. Any later run completes a marked account, withou
 `--replace` changes an account in place, so its sessions, and the grants of it as a role, remain.
 Its password and protection come first: if TiDB rejects them, it gets no privileges either.
 
-In the end, the accounts are read again, because TiDB accepts some clauses and ignores them.
+In the end, the accounts are read again, because TiDB accepts some clauses and ignores them. One
+whose protection is then neither the backup's nor what it was before is locked.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from bkctl.restore.tidb.session import RestoreSession, sql_phase
 from bkctl.tidb.accounts import statements
 from bkctl.tidb.accounts.from_rows import TABLES, Row, accounts_in
 from bkctl.tidb.accounts.model import (
+    PROTECTION,
     UNFINISHED,
     Account,
     AccountName,
@@ -185,21 +187,24 @@ class _AccountRestore:
     def _change(self, outcome: RestoredAccount, account: Account, live: Account) -> None:
         login = statements.login_steps(account, live, always_ages=self._always_ages)
         groups = needed_groups([account], self._request.selection.groups)
-        others = (
-            *statements.privilege_steps(account, live),
-            *statements.group_steps(account, live, groups),
-        )
+        group = statements.group_steps(account, live, groups)
+        privileges = statements.privilege_steps(account, live)
         if outcome.status is Status.RESET:
             # The UPDATE changes nothing yet, but shows that the account would not stay locked.
             if login[1:] and not (self._run(outcome, login[1]) and self._reload(outcome)):
                 return
-            if not all(self._run(outcome, each) for each in login):
+            if login and not self._run(outcome, login[0]):
                 return
-        for each in others:
-            self._run(outcome, each)
-        if outcome.status is Status.RESET:
+            for each in group:
+                self._run(outcome, each)
+            if all(self._run(outcome, each) for each in login[1:]):
+                for each in privileges:
+                    self._run(outcome, each)
             self._reload(outcome)
-        elif self._run(outcome, login[0]):
+            return
+        for each in (*privileges, *group):
+            self._run(outcome, each)
+        if self._run(outcome, login[0]):
             for each in login[1:]:
                 self._run(outcome, each)
         elif live.login == statements.placeholder(live.name)[1].login:
@@ -244,5 +249,17 @@ class _AccountRestore:
                 problem = f"it differs from the backup in {', '.join(found)}"
                 each.notices.append(account_notice(each.name, problem))
                 each.differences = found
+                self._lock_if_unprotected(each, live[each.name])
             if each.notices:
                 each.status = Status.FAILED
+
+    def _lock_if_unprotected(self, outcome: RestoredAccount, found: Account) -> None:
+        """Lock an account whose protection is not the backup's, unless the restore has kept it."""
+        known = self._wanted[found.name], self._live.get(found.name, found)
+        if found.login.is_locked or any(
+            PROTECTION.keys().isdisjoint(differences(found, each)) for each in known
+        ):
+            return
+        if self._run(outcome, statements.lock_step(found)):
+            problem = "it was locked, because its protection differs; correct that, then unlock it"
+            outcome.notices.append(account_notice(found.name, problem))

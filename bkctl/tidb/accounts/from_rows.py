@@ -14,7 +14,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bkctl.tidb.accounts.model import GRANT_OPTION, USAGE, Account, AccountName, Grant, Login
+from bkctl.tidb.accounts.model import (
+    GRANT_OPTION,
+    TOKEN_PLUGIN,
+    USAGE,
+    Account,
+    AccountName,
+    Grant,
+    Login,
+)
 from bkctl.tidb.schema.ddl import string_literal
 
 USER, GLOBAL_PRIV = "user", "global_priv"
@@ -104,7 +112,7 @@ def _account(name: AccountName, row: Row, tls: str) -> Account:
         plugin=plugin,
         secret=row.get("authentication_string") or b"",
         tls=requirement or "X509",
-        token_issuer=_text(row, "token_issuer") if plugin == "tidb_auth_token" else "",
+        token_issuer=_text(row, "token_issuer") if plugin == TOKEN_PLUGIN else "",
         is_locked=_is_set(row, "account_locked"),
         is_expired=_is_set(row, "password_expired"),
         lifetime=_number(row, "password_lifetime"),

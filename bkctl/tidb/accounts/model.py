@@ -13,6 +13,7 @@ from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice
 
 USAGE, GRANT_OPTION = "USAGE", "GRANT OPTION"
+TOKEN_PLUGIN = "tidb_auth_token"
 UNFINISHED = '"bkctl has not finished this account"'
 """The attribute of an account that stays locked until a later statement completes it.
 
@@ -100,13 +101,17 @@ class Account(Struct, frozen=True):
 
 type Accounts = Mapping[AccountName, Account]
 
-_ASPECTS: Mapping[str, Callable[[Account], object]] = {
+PROTECTION: Mapping[str, Callable[[Account], object]] = {
     "password": lambda e: (e.login.plugin, e.login.secret),
     "REQUIRE": lambda e: (e.login.tls, e.login.token_issuer),
     "lock": lambda e: e.login.is_locked,
     "password expiry": lambda e: (e.login.is_expired, e.login.lifetime),
     "password reuse": lambda e: (e.login.history, e.login.reuse_days),
     "limit on failed logins": lambda e: (e.login.attempts, e.login.lock_days),
+}
+"""The aspects of an account that decide who can log in with it."""
+_ASPECTS: Mapping[str, Callable[[Account], object]] = {
+    **PROTECTION,
     "MAX_USER_CONNECTIONS": lambda e: e.login.max_connections,
     "attributes": lambda e: e.login.attributes,
     "privileges": lambda e: ({g.folded for g in e.grants if g.privilege != USAGE}, e.dynamic),

@@ -9,13 +9,14 @@ app_*@*  app?    * is any text and ? any character; without a host, any host mat
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from msgspec import Struct
 
 from bkctl.errors import UsageError
-from bkctl.tidb.accounts.model import AccountName
+from bkctl.tidb.accounts.model import AccountName, inexact
 from bkctl.user_data import private
+from bkctl.verdict.notice import Notice
 
 _QUOTED = r"""'(?:[^'\\]|\\.|'')*'|"(?:[^"\\]|\\.|"")*"|`(?:[^`]|``)*`"""
 _ESCAPED = r"""\\[*?\\@!'"`]"""
@@ -40,14 +41,15 @@ class _Rule(Struct, frozen=True):
 
 
 class AccountPatterns(Struct, frozen=True):
-    """The parsed values of `--accounts`."""
+    """The parsed values of `--accounts`. With `is_strict`, each exclusion must have an effect."""
 
     rules: tuple[_Rule, ...]
+    is_strict: bool = False
 
     @classmethod
-    def parse(cls, texts: Iterable[str]) -> AccountPatterns:
+    def parse(cls, texts: Iterable[str], *, is_strict: bool = False) -> AccountPatterns:
         """Parse the patterns, or raise UsageError."""
-        return cls(tuple(map(_parse, texts)))
+        return cls(tuple(map(_parse, texts)), is_strict)
 
     @property
     def texts(self) -> tuple[str, ...]:
@@ -63,23 +65,28 @@ class AccountPatterns(Struct, frozen=True):
         exact = re.escape(name.user)
         return any(e.takes and e.user.pattern == exact and e.fits(name) for e in self.rules)
 
-    def unused(self, names: Iterable[AccountName]) -> list[str]:
-        """Return the including patterns that match none of `names`."""
-        known = list(names)
-        return [each.text for each in self.rules if each.takes and not any(map(each.fits, known))]
+    def check_used(self, names: Collection[AccountName]) -> Iterator[Notice]:
+        """Yield a notice for each pattern without an effect, or raise UsageError for an exclusion.
 
-    def check_exclusions(self, names: Iterable[AccountName]) -> None:
-        """Raise UsageError for an exclusion that only fails because % in a user is no wildcard."""
-        known = list(names)
-        for rule in (e for e in self.rules if not e.takes and "%" in e.user.pattern):
-            meant = _parse(rule.text.replace("%", "*"))
-            if not any(map(rule.fits, known)) and any(
-                meant.fits(each) and self.takes(each) for each in known
-            ):
-                raise UsageError(
-                    f"--accounts {private(rule.text)} excludes no account, because the wildcards "
-                    f"are * and ?; write {private(meant.text)}, or remove it"
+        Unless `is_strict`, only an exclusion that takes % in a user for a wildcard is refused.
+        """
+        for rule in self.rules:
+            what, fitting = f"--accounts {private(rule.text)}", list(filter(rule.fits, names))
+            if rule.takes:
+                if not fitting:
+                    yield inexact(what, "no account matches this pattern")
+            elif all(self.takes(each) and not self.names(each) for each in fitting):
+                problem = "it excludes no account, because " + (
+                    "the last matching pattern wins; move it to the end"
+                    if fitting
+                    else "none has this user and host (the wildcards are * and ?); correct it"
                 )
+                meant = _parse(rule.text.replace("%", "*"))
+                if self.is_strict or (
+                    "%" in rule.user.pattern and any(map(self.takes, filter(meant.fits, names)))
+                ):
+                    raise UsageError(f"{what}: {problem}, or remove it")
+                yield inexact(what, f"{problem}, or remove it")
 
 
 def pattern_of(name: AccountName) -> str:

@@ -8,7 +8,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.errors import NoSuchAccountError
-from bkctl.tidb.accounts.model import Account, Accounts, account_notice, inexact, with_roles
+from bkctl.tidb.accounts.model import Account, AccountName, Accounts, account_notice, with_roles
 from bkctl.tidb.accounts.patterns import AccountPatterns
 from bkctl.tidb.settings.resource_groups import ResourceGroup
 from bkctl.user_data import private
@@ -29,22 +29,23 @@ class Selection(Struct, frozen=True):
     notices: tuple[Notice, ...] = ()
     is_damaged: bool = False
 
+    @property
+    def names(self) -> tuple[AccountName, ...]:
+        """The names of the accounts."""
+        return tuple(each.name for each in self.accounts)
+
 
 def select_accounts(
     accounts: Accounts, groups: Iterable[ResourceGroup], patterns: AccountPatterns
 ) -> Selection:
     """Select accounts, and lock those with doubtful protection. Raise an error without any."""
-    patterns.check_exclusions(accounts)
     names = with_roles(filter(patterns.takes, accounts), accounts)
     if not names:
         raise NoSuchAccountError(
             f"--accounts {private(' '.join(patterns.texts))}: no account matches at the selected "
             "time. Check the spelling (the wildcards are * and ?), or select another time with --at"
         )
-    notices = [
-        inexact(f"--accounts {private(each)}", "no account matches this pattern")
-        for each in patterns.unused(accounts)
-    ]
+    notices = list(patterns.check_used(accounts))
     chosen = []
     for name in sorted(names):
         account = accounts[name]

@@ -3,6 +3,7 @@
 No failure may leave an account usable with less protection than it had:
 
 - One CREATE USER or ALTER USER has the password and all rules for logging in, and fails as a whole.
+- Every ALTER USER has a REQUIRE, because up to TiDB 8.5.8 one without it removes the requirement.
 - What no clause can say, such as the age of a password that expires, needs an UPDATE of mysql.user.
   Such an account is created locked and marked as unfinished, and only that UPDATE unlocks it.
 - `SESSION` keeps GRANT from creating an account without a password.
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 from bkctl.tidb.accounts.from_rows import json_text
 from bkctl.tidb.accounts.model import (
     GRANT_OPTION,
+    TOKEN_PLUGIN,
     UNFINISHED,
     USAGE,
     Account,
@@ -44,7 +46,10 @@ SHOWN_ERRORS = 1045, 1142, 1227, 1396, 1470, 1524, 1819, 1827, 3016, 3638
 
 # TiDB keeps the grants on a dropped table or column, but GRANT and REVOKE reject them.
 _MISSING_OBJECT = 1049, 1054, 1105, 1146
-_NOT_GRANTED, _USED_BEFORE, _NO_GROUP = 3530, 3638, 8249
+_NOT_GRANTED, _NO_GROUP = 3530, 8249
+# The rules against reuse reject a password that was used before, and any secret of auth_socket.
+_REUSED = 1524, 3638
+_DENIED = 1142, 8121
 _PRINTABLE_SECRET = re.compile(rb"[\w*=,. -]*")
 
 
@@ -81,10 +86,14 @@ def login_steps(account: Account, live: Account | None, *, always_ages: bool = F
     With `always_ages`, the server has a `default_password_lifetime`.
     """
     new, old = account.login, Login() if live is None else live.login
-    if live is not None and new == old:
+    # TiDB takes an account that is locked and expired for a role, whose group cannot be changed.
+    # So such an account expires only with the UPDATE, and a new password ends an earlier expiry.
+    awaits_group = new.is_expired and new.is_locked and bool(group_steps(account, live))
+    if live is not None and new == old and not awaits_group:
         return []
     sets_password = (
         live is None
+        or awaits_group
         or (new.plugin, new.secret) != (old.plugin, old.secret)
         or (old.is_expired and not new.is_expired)
         or old.attributes == UNFINISHED
@@ -94,11 +103,12 @@ def login_steps(account: Account, live: Account | None, *, always_ages: bool = F
     requirement, has_issuer = _requirement(new, old)
     needs_update = (
         keeps_age
-        or (sets_password and bool(account.lockout))
+        or awaits_group
+        or bool(account.lockout)  # ACCOUNT UNLOCK would also end it.
         or (new.is_expired and new.lifetime != old.lifetime)
         or (new.token_issuer != old.token_issuer and not has_issuer)
-        # TiDB takes an account that is locked and expired for a role, which can get no group.
-        or (live is None and new.is_expired and new.is_locked and bool(account.resource_group))
+        # An account keeps its issuer while it has another plugin.
+        or (live is not None and old.plugin != new.plugin == TOKEN_PLUGIN and not has_issuer)
         # In ALTER USER, which can also stand in for CREATE USER, a null removes an attribute.
         or (new.attributes != old.attributes and _has_null(new.attributes))
     )
@@ -120,21 +130,34 @@ def login_steps(account: Account, live: Account | None, *, always_ages: bool = F
     reuse = _reuse(new.history, new.reuse_days)
     step = Step(verb, f"{head} {reuse}{tail}", is_secret=True)
     if live is not None:  # The rules against reuse must not refuse the backup's own password.
-        fallback = f"{head} {_reuse(0, 0)}{tail}", f"{verb} {account.name} {reuse}"
-        step = replace(step, errors=(_USED_BEFORE,), fallback=fallback)
+        fallback = f"{head} {_reuse(0, 0)}{tail}", _alter(account, reuse)
+        step = replace(step, errors=_REUSED, fallback=fallback)
     return [step, _completion(account, keeps_age=keeps_age)] if needs_update else [step]
 
 
-def age_steps(account: Account) -> list[Step]:
-    """Return any UPDATE that keeps a password's age on a server with a default lifetime."""
+def steps_after_create(account: Account) -> Iterator[Step]:
+    """Yield what protects an account after a CREATE USER that knew nothing about the server."""
     login = account.login
-    if login.lifetime is not None or not (login.secret and account.password_time):
-        return []
-    sql = (
-        f"UPDATE mysql.user SET password_last_changed = {string_literal(account.password_time)} "
-        f"WHERE {_where(account.name)} AND @@GLOBAL.default_password_lifetime > 0"
-    )
-    return [Step("UPDATE", sql)]
+    if login.tls != "NONE":
+        # CREATE USER keeps a row of mysql.global_priv that a deleted account has left behind.
+        yield Step("REQUIRE", _alter(account))
+    if login.lifetime is None and login.secret and account.password_time:
+        sql = (
+            "UPDATE mysql.user SET password_last_changed = "
+            f"{string_literal(account.password_time)} "
+            f"WHERE {_where(account.name)} AND @@GLOBAL.default_password_lifetime > 0"
+        )
+        yield Step("UPDATE", sql, _DENIED, (lock_step(account).sql,))
+
+
+def lock_step(account: Account) -> Step:
+    """Return the step that locks an account."""
+    return Step("ACCOUNT LOCK", _alter(account, "ACCOUNT LOCK"))
+
+
+def _alter(account: Account, *clauses: str) -> str:
+    """Return an ALTER USER that keeps the account's REQUIRE."""
+    return " ".join((f"ALTER USER {account.name} REQUIRE {account.login.tls}", *clauses))
 
 
 def _requirement(new: Login, old: Login) -> tuple[str, bool]:
@@ -325,6 +348,6 @@ def group_steps(
     if account.resource_group == (live.resource_group if live else ""):
         return []
     group = quoted(account.resource_group or "default")
-    step = Step("RESOURCE GROUP", f"ALTER USER {account.name} RESOURCE GROUP {group}")
+    step = Step("RESOURCE GROUP", _alter(account, f"RESOURCE GROUP {group}"))
     fallback = *(each.create_statement() for each in groups), step.sql
     return [replace(step, errors=(_NO_GROUP,), fallback=fallback) if groups else step]

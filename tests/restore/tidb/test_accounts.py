@@ -15,11 +15,13 @@ from tests.support.restore.tables import restore as restore_tables
 from tests.support.tidb.accounts import (
     HASH,
     SAMPLE,
+    TAKEOVERS,
     LiveAccounts,
     backed_up_accounts,
     drop_account,
     edge,
     user,
+    with_takeovers,
 )
 from tests.tidb.made import table_info
 
@@ -134,17 +136,30 @@ def test_a_damaged_backup_resets_nothing(tmp_path):
     assert (done.code, live.changes) == (8, [])
 
 
-def test_no_wildcard_creates_an_account_that_takes_over_the_login(tmp_path):
-    users = [user("root"), user("root", Host="10.%"), user("root", Host="192.%")]
-    backed_up_accounts(tmp_path, {"user": users})
-    for pattern, status in (("*", "skipped"), ("root", "created")):
+@pytest.mark.parametrize("client", sorted({each[0] for each in TAKEOVERS}))
+def test_no_wildcard_creates_an_account_that_takes_over_the_login(tmp_path, client):
+    tables, near = with_takeovers(client)
+    backed_up_accounts(tmp_path, tables)
+    for pattern, skipped in (("*", near), ("root", set())):
         options = "--accounts", pattern, "--dry-run", "--json"
-        done = restore(tmp_path / "repo", LiveAccounts(ONLY_ROOT), *options)
-        assert [each["status"] for each in done.document["accounts"]] == [
-            "equal",
-            status,
-            "created",
-        ]
+        done = restore(tmp_path / "repo", LiveAccounts(ONLY_ROOT, client=client), *options)
+        others = (each for each in done.document["accounts"] if each["status"] != "created")
+        assert {e["name"]: e["status"] for e in others} == dict.fromkeys(skipped, "skipped")
+
+
+def test_an_exclusion_that_excludes_nothing_is_refused_before_any_change(repo):
+    live = LiveAccounts(ROTATED, SAMPLE)
+    done = restore(repo, live, "--accounts=*", "--accounts=!app@localhost", "--replace")
+    assert (done.code, live.changes) == (2, [])
+    assert "!app@localhost: it excludes no account" in done.stderr
+
+
+@pytest.mark.parametrize("before", [ONLY_ROOT, ROTATED], ids=["created", "reset"])
+def test_an_account_that_ends_with_another_protection_is_locked(repo, before):
+    live = LiveAccounts(before, SAMPLE | {"global_priv": []})
+    done = restore(repo, live, "--accounts", "secure", "--replace")
+    assert (done.code, "it was locked" in done.stderr) == (8, True)
+    assert live.changes[-1] == "ALTER USER 'secure'@'%' REQUIRE NONE ACCOUNT LOCK"
 
 
 @pytest.mark.parametrize(("errors", "code"), [({}, 0), ({"GRANT": 9002}, 1)])

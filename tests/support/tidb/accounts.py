@@ -48,6 +48,26 @@ SAMPLE = {
     "role_edges": [edge("reader", "app")],
 }
 
+TAKEOVERS = [
+    (client, user, host, takes_over)
+    for client, user, near, far in (
+        ("127.0.0.1", "root", "127.% 127.0.0.0/255.0.0.0 127.0.0.1 localhost", "10.% 127.0.0.11"),
+        ("127.0.0.1", "rooted", "", "127.% localhost"),
+        ("::1", "root", "localhost ::1", "127.0.0.1"),
+        ("10.0.0.9", "root", "10.0.0._ %.9 10.0.0.9", "localhost 10.0.0.90 10.0.0 10.1.%"),
+    )
+    for hosts, takes_over in ((near, True), (far, False))
+    for host in hosts.split()
+]
+"""Whether a new account can take over the login of 'root'@'%' from a client's address."""
+
+
+def with_takeovers(client):
+    """Return the tables with the accounts of a client's cases, and the names that take over."""
+    cases = [each[1:] for each in TAKEOVERS if each[0] == client]
+    users = [user(name, Host=host, Super_priv="Y") for name, host, _ in cases]
+    return {"user": users}, {f"'{name}'@'{host}'" for name, host, takes in cases if takes}
+
 
 def columns_of(rows):
     return list(dict.fromkeys(name for row in rows for name in row)) or ["Host"]
@@ -103,8 +123,8 @@ class LiveAccounts:
     with a syntax error, the text quotes the statement.
     """
 
-    def __init__(self, before, after=None, errors=None, login="root@%"):
-        self._tables, self._after = before, after or before
+    def __init__(self, before, after=None, errors=None, login="root@%", client="10.0.0.9"):
+        self._tables, self._after, self._client = before, after or before, client
         self._errors, self._login, self.changes = errors or {}, login, []
 
     def answer(self, statement):
@@ -116,7 +136,7 @@ class LiveAccounts:
                 return [[each] for each in names]
             return [[row.get(each) for each in names] for row in rows]
         if statement.startswith("SELECT CURRENT_USER()"):
-            return [[self._login, self._login.replace("%", "10.0.0.9"), 0]]
+            return [[self._login, self._login.replace("%", self._client), 0]]
         if not re.match(r"SET (?!DEFAULT)", statement):
             self.changes.append(statement)
             self._tables = self._after
