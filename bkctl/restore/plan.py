@@ -36,6 +36,7 @@ from bkctl.repository.read.table_key_ranges import keys_of_tables, tables_at_end
 from bkctl.storage.base import Storage
 from bkctl.storage.url import open_storage
 from bkctl.store.datadir.store_ident import has_plain_keys
+from bkctl.tidb.accounts.model import AccountName
 from bkctl.tidb.schema.meta_reader import SchemaReader
 from bkctl.tidb.table_filter import TableFilter
 from bkctl.tidb.tablecodec import META_KEYS, SCHEMA_KEYS
@@ -60,6 +61,7 @@ class RestoreRequest(Struct, frozen=True):
     - `verdict`: raises or records the refusals that `--overrule` can overrule.
     - `tell_of_choice`: gets the warnings about the choice of the backup,
       before anything is written.
+    - `accounts`: those that the command restores after the tables.
     """
 
     backup: BackupChoice
@@ -74,6 +76,7 @@ class RestoreRequest(Struct, frozen=True):
     replay_seconds: float = 0.0
     verdict: Verdict = field(default_factory=Verdict)
     tell_of_choice: Callable[[Sequence[Message]], None] = lambda warnings: None
+    accounts: tuple[AccountName, ...] = ()
 
     def started_at(self) -> float:
         """Return the monotonic time that counts as the start, if the restore starts now."""

@@ -186,13 +186,19 @@ def sources(tmp_path_factory):
             assert not admits(tidb, "guessed", "wrong")
             sql.rows("FLUSH PRIVILEGES")
             check_logins(tidb)
-            with sql.transaction() as transaction:
-                end_ts = int(transaction.rows("SELECT @@tidb_current_ts")[0][0])
-            copy_commits(home / "tidb" / "data", home / "store")
-            backup(home / "store", home / "repo", end_ts=end_ts)
-            return SimpleNamespace(repo=home / "repo", shown=shown(sql), groups=groups(sql))
+            return SimpleNamespace(repo=back_up(tidb), shown=shown(sql), groups=groups(sql))
 
     return source
+
+
+def back_up(tidb):
+    """Back up the server, and return the repository."""
+    store, repo = tidb.home.with_name("store"), tidb.home.with_name("repo")
+    with tidb.sql.transaction() as transaction:
+        end_ts = int(transaction.rows("SELECT @@tidb_current_ts")[0][0])
+    copy_commits(tidb.home / "data", store)
+    backup(store, repo, end_ts=end_ts)
+    return repo
 
 
 def check_logins(tidb):
@@ -315,6 +321,156 @@ def test_one_account_comes_back_and_others_are_reset_only_on_request(sources, tm
         with SqlClient(SqlServer.at(tidb.address, "app", "secret")) as session:
             visible = {name for (name,) in session.rows("SHOW DATABASES LIKE 'shop%'")}
         assert visible == {"shop_old"}
+
+
+PLUGINS = (
+    "mysql_native_password BY 'secret'",
+    "mysql_native_password BY 'other'",
+    "mysql_native_password BY ''",
+    "caching_sha2_password BY 'secret'",
+    "tidb_sm3_password BY 'secret'",
+    "auth_socket AS 'someone'",
+    "tidb_auth_token",
+)
+OPTIONS = (
+    ("PASSWORD EXPIRE NEVER", "PASSWORD EXPIRE INTERVAL 9 DAY", "PASSWORD EXPIRE INTERVAL 99 DAY"),
+    ("PASSWORD EXPIRE",),
+    ("PASSWORD HISTORY 0", "PASSWORD HISTORY 5"),
+    ("PASSWORD REUSE INTERVAL 0 DAY", "PASSWORD REUSE INTERVAL 4 DAY"),
+    ("FAILED_LOGIN_ATTEMPTS 1", "FAILED_LOGIN_ATTEMPTS 1 PASSWORD_LOCK_TIME UNBOUNDED"),
+    ("PASSWORD_LOCK_TIME 2",),
+    ("COMMENT 'one'", """ATTRIBUTE '{"a": {"b": 1}}'""", """ATTRIBUTE '{"a": {"c": 2}, "d": 3}'"""),
+    ("ACCOUNT LOCK",),
+)
+NEW_OPTIONS = ("RESOURCE GROUP web", "RESOURCE GROUP slow"), ("WITH MAX_USER_CONNECTIONS 7",)
+REQUIREMENTS = "SSL", "X509", "CIPHER 'AES128-SHA'", "ISSUER '/O=a' SUBJECT '/CN=b' SAN 'DNS:c'"
+PRIVILEGES = "SELECT ON shop.*", "UPDATE (note) ON shop.orders", "BACKUP_ADMIN ON *.*"
+RANDOM_USERS = [f"u{each}" for each in range(60)]
+
+
+def make_random_accounts(tidb, chooser):
+    """Give `RANDOM_USERS` random options. Each has had the password that most others have."""
+    sql, options = tidb.sql, OPTIONS
+    if groups(sql) is not None:
+        options = *NEW_OPTIONS, *OPTIONS
+        for each in ("web", "slow"):
+            sql.rows(f"CREATE RESOURCE GROUP {each} RU_PER_SEC = 500")
+
+    def some(choices):
+        return [chooser.choice(each) for each in choices if chooser.random() < 0.5]
+
+    for user in RANDOM_USERS:
+        sql.rows(f"CREATE USER {user} IDENTIFIED WITH tidb_auth_token REQUIRE TOKEN_ISSUER 'old'")
+        alter, plugin = f"ALTER USER {user}", chooser.choice(PLUGINS)
+        sql.rows(f"{alter} IDENTIFIED WITH {PLUGINS[0]} PASSWORD HISTORY 5")
+        if plugin != PLUGINS[0]:
+            sql.rows(f"{alter} IDENTIFIED WITH {plugin} PASSWORD HISTORY 0")
+            sql.rows(f"{alter} PASSWORD HISTORY 5")
+        if plugin == "tidb_auth_token":
+            sql.rows(f"{alter} REQUIRE TOKEN_ISSUER '{chooser.choice(('', 'a', 'b'))}'")
+        for each in (*some([["PASSWORD HISTORY DEFAULT"]]), *some(options)):
+            sql.rows(f"{alter} {each}")
+        admits(tidb, user, "wrong")  # This locks some accounts.
+        for each in some([REQUIREMENTS]):  # It is last, because any other ALTER USER removes it.
+            sql.rows(f"{alter} REQUIRE {each}")
+        for each in some([PRIVILEGES]):
+            sql.rows(f"GRANT {each} TO {user}")
+    sql.rows("UPDATE mysql.user SET password_last_changed = NOW() - INTERVAL 10 DAY")
+    sql.rows("FLUSH PRIVILEGES")
+
+
+def check_as_shown(sql, expected):
+    found = shown_with_options(sql)
+    assert {e: found.get(e) for e in expected if found.get(e) != expected[e]} == {
+        e: expected[e] for e in expected if found.get(e) != expected[e]
+    }
+
+
+def shown_with_options(sql):
+    """Return `shown`, and the options that SHOW CREATE USER omits."""
+    query = """SELECT user, host,
+        IFNULL(NULLIF(user_attributes->>'$.resource_group', 'default'), ''),
+        IF(plugin = 'tidb_auth_token', token_issuer, ''), password_lifetime FROM mysql.user"""
+    options = {row[:2]: row[2:] for row in sql.rows(query)}
+    # It also shows an issuer that is not in use, because the account has another plugin.
+    return {
+        name: (re.sub(r" token_issuer \S*", "", created), *more, options[name])
+        for name, (created, *more) in shown(sql).items()
+    }
+
+
+def barred(sql):
+    """Return the accounts that failed logins have locked, or whose password is too old."""
+    query = """SELECT user FROM mysql.user WHERE password_expired = 'N' AND (
+        user_attributes->>'$.Password_locking.auto_account_locked' = 'Y'
+        OR password_lifetime > 0 AND password_last_changed < NOW() - INTERVAL 9 DAY)"""
+    return set(sql.rows(query))
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_random_options_survive_a_load_a_restore_and_a_reset(seed, tmp_path):
+    chooser = random.Random(seed)
+    with server(TESTED, tmp_path / "tidb") as tidb:
+        sql = tidb.sql
+        make_random_accounts(tidb, chooser)
+        source = SimpleNamespace(repo=back_up(tidb))
+        expected, were_barred = shown_with_options(sql), barred(sql)
+        assert were_barred
+        done = bkctl("export", "--storage", source.repo, *ALL, "--to", tmp_path / "export")
+        assert (done.code, done.stderr) == (0, ""), done.stderr
+
+        drop_all(sql)
+        # DELETE FROM mysql.user leaves such rows, which CREATE USER does not overwrite.
+        left = ", ".join(f"('%', '{each}', '{{}}')" for each in RANDOM_USERS[::2])
+        sql.rows(f"INSERT INTO mysql.global_priv (host, user, priv) VALUES {left}")
+        sql.rows(f"SET GLOBAL validate_password.enable = {seed % 2}")
+        assert load(tidb, tmp_path / "export") == (0, "All accounts were created.\n")
+        check_as_shown(sql, expected)
+        assert barred(sql) == were_barred
+
+        drop_all(sql)
+        done = restore(tidb, source, *ALL)
+        assert (done.code, done.stderr) == (0, ""), done.stderr
+        check_as_shown(sql, expected)
+        assert barred(sql) == were_barred
+
+        drop_all(sql)
+        sql.rows("SET GLOBAL validate_password.enable = 0")
+        make_random_accounts(tidb, chooser)
+        done = restore(tidb, source, *ALL, "--replace")
+        assert (done.code, done.stderr) == (0, ""), done.stderr
+        check_as_shown(sql, expected)
+        assert barred(sql) >= were_barred
+
+
+def test_loaded_views_do_without_a_missing_definer_and_reveal_nothing(tmp_path):
+    views = {"a_outer": ("weak", "m"), "m": ("gone", "orders"), "z_outer": ("gone", "m")}
+    views["kept"] = "root", "orders"
+    with server(TESTED, tmp_path / "tidb") as tidb:
+        sql = tidb.sql
+        for each in ("CREATE USER gone, weak, guest", "GRANT SELECT ON shop.* TO gone, weak"):
+            sql.rows(each)
+        for name in ("m", "a_outer", "z_outer", "kept"):
+            definer, table = views[name]
+            sql.rows(f"CREATE DEFINER = {definer} VIEW shop.{name} AS SELECT id FROM shop.{table}")
+            sql.rows(f"GRANT SELECT ON shop.{name} TO guest")
+        sql.rows("REVOKE SELECT ON shop.* FROM weak")
+        sql.rows("GRANT SELECT ON shop.m TO weak")
+        options = "--filter", "shop.*", "--format", "sql", "--to", tmp_path / "export"
+        assert bkctl("export", "--storage", back_up(tidb), *options).code == 0
+        sql.rows("DROP DATABASE shop")
+        sql.rows("DROP USER gone")
+
+        code, output = load(tidb, tmp_path / "export")
+        changed = re.findall(r"error: view shop.(\w+): its definer", output)
+        assert (code, sorted(changed)) == (8, ["a_outer", "m", "z_outer"]), output
+        for name in views:
+            sql.rows(f"SELECT * FROM shop.{name}")
+        with SqlClient(SqlServer.at(tidb.address, "guest")) as guest:
+            guest.rows("SELECT * FROM shop.kept")
+            for name in changed:
+                with pytest.raises(StatementRejectedError):
+                    guest.rows(f"SELECT * FROM shop.{name}")
 
 
 def test_ten_thousand_accounts_export_in_seconds(tmp_path):

@@ -188,7 +188,8 @@ def _restore_keys(
         accounts = BackedUpAccounts.read(options, request, server)
         # A backup that is published meanwhile must not supply the tables.
         backup = replace(request.backup, name=accounts.backups[-1], at=None)
-        request, then = replace(request, backup=backup), partial(accounts.restore_after_tables, ctx)
+        request = replace(request, backup=backup, accounts=accounts.request.selection.names)
+        then = partial(accounts.restore_after_tables, ctx)
     if pd is not None:
         into, storage = into_pd(pd, request), request.backup.storage
         with nullcontext() if remote is None else host_workers(remote, storage) as pool:

@@ -3,7 +3,8 @@
 It runs the files in dependency order, and checks what the servers do not treat as errors: the
 data files' digests, the warnings of LOAD DATA, and each table's row count and checksums. A table
 that fails does not stop the others. The exit code is 1 after a failure, and 8 if the export lacks
-rows, a value may have changed, or the server cannot hold a constraint or an index.
+rows, a value may have changed, or the server cannot hold a constraint, an index or a view's
+definer.
 
 The client's option files are read, because they have the login. Options after the user's own
 reset what else they can change, and an answer of an unexpected form is an error.
@@ -28,10 +29,16 @@ from bkctl.export.formats.sql_comments import for_tidb
 from bkctl.export.formats.sql_literals import holds_unchecked_bytes
 from bkctl.export.formats.time_zone import sql_time_zone
 from bkctl.export.formats.zone_conditions import OFFSETS
-from bkctl.export.loading.schema_files import SchemaFiles
+from bkctl.export.loading.schema_files import SchemaFiles, schema_script
 from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.tables import ExportedTable
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.tidb.accounts.view_definers import (
+    describe_invoker,
+    needed_definer,
+    replace_view,
+    trial_query,
+)
 from bkctl.tidb.rewrite.write_rules import SERVER_ZONE, UTC, WriteRules
 from bkctl.tidb.schema.ddl import quoted, string_literal
 from bkctl.tidb.schema.partial_indexes import NO_INDEX
@@ -162,6 +169,16 @@ create() {
 
 # has_run FILE: succeeds if this run has created the object of a schema file.
 has_run() { is_among "$1" "${created[@]}"; }
+
+# check_definer DATABASE FILE QUERY STATEMENTS MESSAGE: replaces the view of FILE if its DEFINER
+# makes TiDB reject QUERY.
+check_definer() {
+  [ "$is_tidb" = 1 ] && has_run "$2" || return 0
+  [[ $(sql "$1" <<<"$3" 2>&1) == *'ERROR 1356 '* ]] || return 0
+  filling=''
+  sql "$1" <<<"$4" || fail "the view of $2 cannot be read; see the error above" || return
+  lacks "$5"
+}
 
 # infer_zone NAME SAMPLES SETTINGS QUERY ASSUMPTION: sets table_zone, unless --time-zone is given.
 # QUERY counts the stored values, out of SAMPLES, that the session's time zone reproduces.
@@ -346,11 +363,16 @@ def load_script(
     for table in sorted(schemas.tables, key=lambda table: table.model.sequence is None):
         commands = _table_commands(request, schemas, table, files.get(table.stem, ()), zones)
         lines.append(_if_wanted(table, *commands))
+    checks = []
     for table in schemas.tables:
         if (name := schemas.view_files.get(table.stem)) is not None:
             # The view's file drops the table with its name, which must be our placeholder.
             is_ours = _command("has_run", schemas.table_files[table.stem])
-            lines.append(_if_wanted(table, f"{{ ! {is_ours} || {_create(table, name)}; }}"))
+            create = f"{{ ! {is_ours} || {_create(table, name)}; }}"
+            check = _definer_commands(table, name)
+            lines.append(_if_wanted(table, create, *check))
+            checks += check
+    lines += checks  # A view that has read a placeholder now reads the other view.
     if schemas.ttl_remark:
         lines.append(f'[ "$is_tidb" = 0 ] || {_command("echo", f"{schemas.ttl_remark}.")}')
     return _BEGINNING + _CONNECTING + "".join(f"{line}\n" for line in lines) + _END
@@ -363,6 +385,20 @@ def _lacks_primary_key(model: Table) -> bool:
 
 def _create(table: ExportedTable, file: str) -> str:
     return _command("create", quoted(table.database), table.full_name, file)
+
+
+def _definer_commands(table: ExportedTable, file: str) -> list[str]:
+    """Return any command that makes a view readable if the server lacks its definer."""
+    if (definer := needed_definer(table.model)) is None:
+        return []
+    name = quoted(table.name)
+    script = schema_script(replace_view(table.model, name, as_invoker=True))
+    message = (
+        f"view {table.full_name}: {describe_invoker(str(definer))}. When the definer can read "
+        f"them, run {file} with the client."
+    )
+    arguments = quoted(table.database), file, f"{trial_query(name)};", script, message
+    return [_command("check_definer", *arguments)]
 
 
 def _if_wanted(table: ExportedTable, *commands: str) -> str:

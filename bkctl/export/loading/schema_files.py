@@ -188,9 +188,12 @@ class SchemaFiles:
             yield clause
 
     def _add(self, name: str, *statements: str) -> None:
-        self.texts[name] = _HEAD + "".join(
-            f"{with_client_safe_comments(each)};\n" for each in statements
-        )
+        self.texts[name] = schema_script(*statements)
+
+
+def schema_script(*statements: str) -> str:
+    """Return statements for the client, after the settings that definitions need."""
+    return _HEAD + "".join(f"{with_client_safe_comments(each)};\n" for each in statements)
 
 
 def _high_counter(model: Table, name: str) -> Iterator[str]:

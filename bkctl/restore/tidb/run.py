@@ -738,7 +738,10 @@ class _TableRestore:
         is_replicated = any(map(self._methods.is_replicated, checked))
         if replacer:
             replacer.swap(checked, is_replicated=is_replicated)
-        self._changed += publish(self._sql, self._tables, checked, is_replicated=is_replicated)
+        users = self._request.into.what.accounts
+        self._changed += publish(
+            self._sql, self._tables, checked, users, is_replicated=is_replicated
+        )
         if replacer:
             replacer.finish()
             self._changed += replacer.problems

@@ -210,9 +210,7 @@ def _create_view(table: Table, name: str) -> str:
     columns = ", ".join(quoted(each.name.text) for each in table.columns)
     by = ""
     if definer is not None:
-        is_known = definer.auth_name and definer.auth_host
-        user = (definer.auth_name, definer.auth_host) if is_known else (definer.name, definer.host)
-        by = " " + conditional("T!", f"DEFINER={quoted(user[0])}@{quoted(user[1])}")
+        by = " " + conditional("T!", f"DEFINER={'@'.join(map(quoted, definer.account))}")
     algorithm = _name_at(_ALGORITHMS, view.algorithm, "view algorithm")
     security = _name_at(_SECURITIES, view.security, "SQL SECURITY setting")
     return (

@@ -199,6 +199,12 @@ class User(Struct, frozen=True):
     auth_name: str = field(name="AuthUsername", default="")
     auth_host: str = field(name="AuthHostname", default="")
 
+    @property
+    def account(self) -> tuple[str, str]:
+        """The user and host of the account, rather than those of the login, if they are known."""
+        is_known = self.auth_name and self.auth_host
+        return (self.auth_name, self.auth_host) if is_known else (self.name, self.host)
+
 
 class View(Struct, frozen=True):
     """The definition of a view (TiDB's ViewInfo)."""

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.objects.create_tables import NewTables, folded
+from bkctl.restore.tidb.objects.create_views import create_views
 from bkctl.restore.tidb.objects.references import former_keys, plan_own_keys
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
+from bkctl.tidb.accounts.model import AccountName
+from bkctl.tidb.schema.ddl import add_foreign_key, quoted
 from bkctl.tidb.schema.table_info import ForeignKey, Index, Name, Table
 from bkctl.user_data import private
 
@@ -22,14 +24,19 @@ _MOST_RENAMED, _MOST_RENAMED_BYTES = 200, 1 << 20
 
 
 def publish(
-    sql: SqlClient, tables: NewTables, checked: Sequence[ChosenTable], *, is_replicated: bool
+    sql: SqlClient,
+    tables: NewTables,
+    checked: Sequence[ChosenTable],
+    accounts: Collection[AccountName],
+    *,
+    is_replicated: bool,
 ) -> list[str]:
     """Rename the `checked` tables, add the foreign keys, and create the views.
 
     An earlier run's work is skipped. Foreign keys are added after the last RENAME, so that they
     are independent of how the tables are divided into statements. Return a message for each
     foreign key that the source enforced, and that this TiDB rejects or ignores, and for each that a
-    replaced table enforced, and that is left out.
+    replaced table enforced, and that is left out. Add those of `create_views`, for the `accounts`.
     """
     named = tables.in_place | tables.published.keys()
     waiting = [each for each in checked if each.new_name not in named]
@@ -46,7 +53,7 @@ def publish(
         tables.notes[each.new_name].append(note)
         if is_lost:
             lost.append(f"table {each.display_name}: {note}")
-    _create_views(sql, tables)
+    lost += create_views(sql, tables, accounts)
     tables.drop_unused_databases()
     return lost
 
@@ -138,29 +145,6 @@ def _add_foreign_keys(
                 yield each, f"{when} {private(statement)}", True
             if not has_index_on(each.table, key.cols):
                 yield each, f"{what} now has an index, which the original table did not have", False
-
-
-def _create_views(sql: SqlClient, tables: NewTables) -> None:
-    """Create the views in several rounds, because a view can read another view."""
-    waiting = [each for each in tables.unpublished if each.table.view is not None]
-    while waiting:
-        failed = []
-        for each in waiting:
-            statement = create_statement(each.table, quoted(*each.new_name))
-            if each.new_name in tables.replaced:
-                statement = statement.replace("CREATE", "CREATE OR REPLACE", 1)
-            try:
-                sql.rows(statement)
-            except StatementRejectedError as e:
-                if e.code in DENIED and "CREATE VIEW command" in str(e):
-                    raise
-                failed.append((each, e))
-        if len(failed) == len(waiting):
-            for each, error in failed:
-                reason = f"TiDB rejects the view: {error}; restore it with the tables it reads"
-                tables.leave_out(each, reason)
-            return
-        waiting = [each for each, _ in failed]
 
 
 def has_key(table: Table | None, key: ForeignKey) -> bool:
