@@ -446,8 +446,6 @@ def with_log(
         request.fetching.work_dir,
         jobs=min(request.fetching.jobs, cores()),
         preview=preview,
-        # The live rows of a gap are overwritten only in a table that the user has named.
-        omits_gaps=cluster.as_new and request.tables is None,
     )
     with replayed(
         options.log_backup,

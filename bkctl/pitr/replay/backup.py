@@ -93,7 +93,6 @@ class ReplayRequest(Struct, frozen=True):
     - `jobs`: the most worker processes.
     - `preview`: gets the result without the log's changes to rows, and may raise. That backup has
       the final schemas and key ranges, so it serves to check a destination, but not to read.
-    - `omits_gaps`: leave all keys of a gap uncovered, instead of delivering a part of their rows.
     - `hidden`: changes of the schemas that the result leaves out, by key and commit timestamp.
     """
 
@@ -105,7 +104,6 @@ class ReplayRequest(Struct, frozen=True):
     jobs: int = 1
     show: ShowProgress = lambda *progress: None
     preview: Callable[[ReplayedBackup], None] | None = None
-    omits_gaps: bool = False
     hidden: frozenset[tuple[bytes, int]] = frozenset()
 
 

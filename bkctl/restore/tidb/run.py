@@ -215,7 +215,8 @@ class _TableRestore:
 
     def _new_progress(self) -> Progress:
         records = [TableProgress() for _ in self._source.chosen]
-        stamp = self._pd.tso() >> 18
+        # The first hexadecimal digit is a letter, so that no name looks like one with a date.
+        stamp = self._pd.tso() >> 18 | 0xA00000
         new = Progress(stamp, self._request.into.region_size, records, has_json_digests=True)
         if old := self._checkpoint.state:  # br deletes only the files of finished records.
             new.log_record, new.log_task = old.log_record, old.log_task
