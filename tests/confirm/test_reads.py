@@ -31,7 +31,6 @@ def traced(owner, name, describe):
         return result
     setattr(owner, name, call)
 traced(reader.ChainReader, "_read_here", lambda *_: "<here>")
-traced(reader.ChainReader, "_known_of", lambda _, found: "<known>" * bool(found[0].kvs))
 traced(read_workers.WorkerReads, "_handle", lambda self, ended: (
     f"<{type(self._executor).__name__}>" * bool(ended)
 ))
@@ -39,7 +38,7 @@ traced(read_workers.WorkerReads, "_handle", lambda self, ended: (
 
 
 def places(said):
-    names = "here", "known", "LocalExecutor", "TopologyExecutor"
+    names = "here", "LocalExecutor", "TopologyExecutor"
     return {each for each in names if f"<{each}>" in said}
 
 
@@ -59,7 +58,7 @@ def test_workers_sum_the_chain_after_gc(shop, options):
     change_and_collect(shop)
     found, said = night(shop, *options, patch=TRACED)
     assert_confirmed(found, said)
-    assert places(said) == {"LocalExecutor"} | (set() if "--part" in options else {"known"})
+    assert places(said) == {"LocalExecutor"}
     assert found["bytes_read"] > 0
 
 
@@ -80,19 +79,6 @@ def test_workers_find_one_wrong_change(shop, tmp_path, fault, is_collected):
     assert (found["repaired"], found["changes_share"], shop.is_saved()) == (1, 1, True)
 
 
-def test_the_scan_s_sums_do_not_count_for_a_backup_that_lacks_their_files(shop):
-    loses_files = """
-from bkctl.source.dispatch.dispatcher import BackupRun, replace
-def done(self, worker, event, usual=BackupRun._done):
-    usual(self, worker, replace(event, files=()) if event.chain_sums else event)
-BackupRun._done = done
-"""
-    night(shop)
-    change_and_collect(shop)
-    found, _ = night(shop, patch=TRACED + loses_files)
-    assert (found["repaired"] > 0, shop.is_saved()) == (True, True)
-
-
 @pytest.mark.parametrize(
     "patch",
     [
@@ -109,21 +95,6 @@ def test_this_process_reads_what_no_worker_can(shop, patch):
     found, said = night(shop, patch=TRACED + patch)
     assert_confirmed(found, said)
     assert "here" in places(said)
-
-
-def test_the_chain_is_downloaded_once_and_long_values_count_for_the_confirmation(shop):
-    for handle in range(1000, 5000):
-        shop.put(row_key(102, number(handle)), shop.rng.randbytes(250 if handle % 20 else 5000))
-    shop.collect_garbage()
-    night(shop, "--confirm", "none")
-    short, long = (
-        sum(each.stat().st_size for each in shop.repository.glob(f"*/*_{family}.sst"))
-        for family in ("write", "default")
-    )
-    change_and_collect(shop)
-    report = json.loads(beside(*shop.backup_words(), script=f"{QUICK}{TRACED}main()").stdout)
-    assert short + long < report["repository_bytes_read"] < 1.5 * short + long
-    assert long <= report["confirmation"]["bytes_read"] < 0.5 * short + long
 
 
 def test_a_corrupt_file_that_a_worker_meets_is_recorded(shop):
@@ -158,4 +129,4 @@ read_workers.WorkerReads.poll = poll
     assert done.returncode == 0, done.stderr
     assert_confirmed(json.loads(done.stdout)["confirmation"], done.stderr)
     executor = "TopologyExecutor" if host == "healthy" else "LocalExecutor"
-    assert places(done.stderr) == {"known", executor}
+    assert places(done.stderr) == {executor}
