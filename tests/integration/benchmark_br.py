@@ -115,7 +115,9 @@ def measure(operation, tool, cluster, *commands, program=None):
         stage_rows.append(f"| {operation} | {tool} | {describe_stage(meter, stage, servers)} |")
         print(stage_rows[-1])
     wall, added = sum(each.wall for each in runs), sum(total[name] for name in servers)
-    samples[operation, tool].append((wall, total[CONTROL] + total[HOSTS] + added, added))
+    read = sum(each[CONTROL] + each[HOSTS] for each in meter.reads.values()) / 1e6
+    cpu = total[CONTROL] + total[HOSTS] + added
+    samples[operation, tool].append((wall, cpu, added, total[CONTROL], read))
     if not is_br(tool) and commands[0][0] == "backup":
         report = json.loads(runs[0].stdout)
         found = report.get("confirmation", {})
@@ -123,6 +125,7 @@ def measure(operation, tool, cluster, *commands, program=None):
             shares[operation, tool].append(
                 found["changes_share" if report["start_ts"] else "share"] or 0
             )
+        print(f"bkctl reports {report.get('repository_bytes_read', 0) / 1e6:.1f} MB as read")
         print(f"{report['total_kvs']} pairs, {report['total_bytes']} bytes; confirmation: {found}")
     for each in (tool, *(e for o, e in samples if o == operation and is_br(tool) and not is_br(e))):
         print(table_row(operation, each), flush=True)
@@ -138,12 +141,13 @@ def describe_stage(meter, stage, servers):
     return " | ".join((stage, *cells, str(reads["calls"]), sent))
 
 
-def back_up(cluster, folder, number, operation, name, since=0, *, flushes=False):
+def back_up(cluster, folder, number, operation, name, since=0, *, flushes=False, tools=()):
     """Take each tool's full backup, or that of the changes `since` a TSO; return the new TSO."""
     with cluster.sql() as sql:
         now = sql.tso()
     print(f"{operation}: {describe_wal(cluster)}", flush=True)
-    tools = in_turn(number, "bkctl", "br", UNCONFIRMED, *(() if since else (CHECKED,)))
+    tools = tools or ("bkctl", "br", UNCONFIRMED, *(() if since else (CHECKED,)))
+    tools = in_turn(number, *tools)
     if flushes:  # It comes last, because it changes what the others read.
         copy_repository(folder / FOLDERS["bkctl"], folder / FOLDERS[FLUSHING])
         tools += (FLUSHING,)
@@ -234,8 +238,9 @@ def table_row(operation, tool):
 
 def print_table():
     ratios = "Wall / br's | CPU / br's | Wall / br --checksum's | CPU / br --checksum's"
-    print(f"| Operation | Tool | Wall s | CPU s | Of that, the servers' | Confirmed | {ratios} |")
-    print("|---|---|" + "---:|" * 8, *(table_row(*names) for names in samples), sep="\n")
+    costs = "Wall s | CPU s | Of that, the servers' | The command's own | MB that bkctl read"
+    print(f"| Operation | Tool | {costs} | Confirmed | {ratios} |")
+    print("|---|---|" + "---:|" * 10, *(table_row(*names) for names in samples), sep="\n")
     print(f"\n| {STAGE_COLUMNS} |", "|---|---|---|" + "---:|" * 9 + "---|", *stage_rows, sep="\n")
 
 

@@ -10,6 +10,7 @@ stderr as it comes. The parts are:
 A day updates and deletes scattered rows, and compacts a part of the Regions. br then takes its
 backup, while GC is still at the previous one, so the store is as a twin that holds GC would be.
 GC then passes the day's changes, the same Regions are compacted again, and bkctl takes its backup.
+The first table has the medians and ranges of the nights with the same percentage.
 """
 
 import argparse
@@ -27,6 +28,7 @@ from tests.integration.benchmark_br import CHANGES, measure, print_table, update
 from tests.integration.benchmark_meter import install_on
 from tests.integration.benchmark_stores import import_tables
 from tests.integration.benchmark_tools import (
+    CHECKED,
     UNCONFIRMED,
     copy_repository,
     describe_wal,
@@ -34,7 +36,7 @@ from tests.integration.benchmark_tools import (
 )
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
-from tests.integration.maintenance import advance_safe_point, compact, expire_holds
+from tests.integration.maintenance import compact, pass_gc
 from tests.integration.programs import Release
 from tests.support.oracles import ROOT
 
@@ -100,14 +102,14 @@ def tso(cluster):
         return sql.tso()
 
 
-def pass_gc(cluster):
-    """Move the safe point to now, as after a day, and wait until TiKV has polled it."""
-    now = tso(cluster)
-    expire_holds(cluster)
-    safe_point = advance_safe_point(cluster, obeys_holds=True)
-    assert safe_point > now, "a service still holds GC"
-    metric = "tikv_gcworker_autogc_safe_point"
-    cluster.wait_for("TiKV's safe point", lambda: cluster.tikv_metric(metric) >= float(safe_point))
+def take_full_backups(cluster, home, rounds, checked_only):
+    """Take the rounds of full backups, and keep the last one in `home` for the nights."""
+    tools = ("bkctl", CHECKED) if checked_only else ()
+    for number in range(rounds):
+        folder = home if number == rounds - 1 else home / "earlier"
+        benchmark_br.back_up(cluster, folder, number, "Full backup", "full", tools=tools)
+        if folder != home:
+            shutil.rmtree(folder)
 
 
 def run_nights(cluster, folder, options):
@@ -123,11 +125,11 @@ def run_nights(cluster, folder, options):
 
     with hosts_of(cluster, from_source=True) as (hosts, topology):
         for night, percent in enumerate(options.nights, 1):
-            operation = f"Night {night}, {percent}% compacted"
+            operation = f"Night, {percent}% compacted"
             since, files = tso(cluster), sst_sizes(cluster)
             first = options.first_percent + (night - 1) * options.percent
             update(cluster, options.orders, first, options.percent, deletes=True)
-            say(f"{operation}: changed the rows")
+            say(f"night {night}, {percent}% compacted: changed the rows")
             keys = keys_to_compact(cluster, sum(options.nights[: night - 1]) % 100, percent)
             if percent:
                 compact(cluster, *keys, forces=False)
@@ -163,6 +165,8 @@ def main():
     add("--percent", type=int, default=1, help="the rows changed in a day; a tenth are deleted")
     what = "for each night, the percentage of the Regions that are compacted"
     add("--nights", nargs="+", type=int, default=(100, 20, 20, 20, 20, 20, 0), help=what)
+    add("--rounds", type=int, default=1, help="of the full backups")
+    add("--checked-only", action="store_true", help="take no full backups without a check")
     add("--other", type=Path, help="another bkctl, which continues a copy of the repository")
     add("--other-nights", nargs="+", type=int, default=(1,), help="its nights, from 1")
     add("--parts", nargs="+", choices=("csv", "full", "nights"), default=("full", "nights"))
@@ -180,7 +184,7 @@ def main():
         update(cluster, own.orders, 0, own.first_percent)
         say(f"updated the rows. The stages' columns are:\n| {benchmark_br.STAGE_COLUMNS} |")
         if "full" in own.parts:
-            benchmark_br.back_up(cluster, home, 0, "Full backup", "full")
+            take_full_backups(cluster, home, own.rounds, own.checked_only)
         else:
             words = "backup", *cluster.db_options, "--storage", home / "bkctl", "--jobs", 2
             measure("Full backup", UNCONFIRMED, cluster, words)

@@ -64,6 +64,17 @@ def advance_safe_point(cluster: Cluster, *, obeys_holds: bool = False) -> int:
     return ts
 
 
+def pass_gc(cluster: Cluster) -> None:
+    """Move the safe point to now, as after a day, and wait until every store has polled it."""
+    with cluster.sql() as sql:
+        now = sql.tso()
+    expire_holds(cluster)
+    safe_point = advance_safe_point(cluster, obeys_holds=True)
+    assert safe_point > now, "a service still holds GC"
+    metric, total = "tikv_gcworker_autogc_safe_point", float(safe_point * len(cluster.stores))
+    cluster.wait_for("TiKV's safe point", lambda: cluster.tikv_metric(metric) >= total)
+
+
 def collect_garbage(cluster: Cluster) -> None:
     """Move the GC safe point to now, and wait until TiKV has removed old versions."""
     with cluster.sql() as sql:
