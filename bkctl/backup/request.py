@@ -56,8 +56,8 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
       backup is taken if there is none, or if the chain's full backup is `full_every` seconds
       old.
     - `read_all`: also read the key ranges that cannot have changed.
-    - `start_by_clock`: whether the start was specified as a relative time, and so is
-      approximate.
+    - `start_is_time`: the start was specified as a time, so it may move to the end of a backup.
+    - `start_by_clock`: that time is relative, and so is approximate.
     """
 
     storage: StorageSpec
@@ -80,6 +80,7 @@ class BackupRequest(SourceRequest, frozen=True, kw_only=True):
     incremental: bool = False
     full_every: int | None = None
     read_all: bool = False
+    start_is_time: bool = False
     start_by_clock: bool = False
 
     def __post_init__(self) -> None:

@@ -122,6 +122,7 @@ class Kind(Enum):
     SLOW_CLOCK = Rule(
         Level.LEFT_OUT, "scope", "backup {backup} was taken with this warning: {note}"
     )
+    NO_BASE = Rule(Level.LEFT_OUT, "incomplete", "backup {backup} cannot be restored: {why}")
     MISSING_WRITES = Rule(
         Level.LEFT_OUT, "incomplete", "{missing}; use another backup if you have one"
     )

@@ -128,7 +128,7 @@ def test_backups_of_a_generated_store_are_valid(word: str, tmp_path: Path) -> No
     verified = bkctl("verify", "--storage", repository, "--level", "deep", "--json")
     assert verified.code == 0, verified.stderr
     if not kind.is_raw:
-        late = report(path, repository, "--start-ts", INCREMENT_TS)
+        late = report(path, tmp_path / "late", "--start-ts", INCREMENT_TS)
         assert 0 < late["total_kvs"] < ROWS / 2
         assert late["total_kvs"] == report(
             path, tmp_path / "all", "--start-ts", INCREMENT_TS, "--read-all"

@@ -153,6 +153,10 @@ ELSEWHERE = {
         "test_a_lost_require_locks_the_account",
     ),
     Kind.COPY_LACKS_FINDINGS: ("verdict.test_every_reader", "test_a_copy_that_lacks_findings"),
+    Kind.NO_BASE: (
+        "backup.incremental.test_start",
+        "test_a_further_window_without_a_base_exits_with_8_and_its_advice_works",
+    ),
     Kind.UNKNOWN_DDL: ("verdict.test_every_reader", "test_undo_suspects_unreadable_schemas"),
     Kind.UNKNOWN_DROPS: (
         "commands.restore.test_before_drop",

@@ -18,7 +18,8 @@ from collections.abc import Sequence
 from msgspec import Struct, structs
 
 from bkctl.backup.incremental.content_digests import read_contents
-from bkctl.codec.tso import format_ts, physical_ms
+from bkctl.backup.request import BackupRequest
+from bkctl.codec.tso import describe_ts, end_of_millisecond, format_ts, physical_ms
 from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.authenticated_meta import Trust
@@ -29,11 +30,15 @@ from bkctl.repository.catalog.restore_checks import RestoreChecks
 from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.read.base_chain import BaseChain, load_base_chain
 from bkctl.source.model.base import BaseBackup
+from bkctl.source.model.scope import Scope
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, has_plain_keys
 from bkctl.user_data import private_key
 
 _MOST_JITTER_SECONDS = 90 * 60
+# A scheduled job may start early by this fraction of its time range. For a day, that is 72 minutes,
+# which includes the change to daylight saving time.
+_SLACK_DIVISOR = 20
 
 
 class BackupIdentity(Struct, frozen=True):
@@ -89,7 +94,7 @@ def find_base(
     key range. Also raise it if the newest backup ends at or after `end_ts`.
     """
     if not (subject.store_id or subject.cluster_id):
-        return BaseBackup(0, "", "a full backup, because the store has no store ID or cluster ID")
+        return _full("the store has no store ID or cluster ID")
     catalog = _read_catalog(storage, kept, catalog)
     warnings = _key_warnings(catalog, subject)
     related = [each for each in catalog.chains.oldest_first if _is_related(catalog, each, subject)]
@@ -102,7 +107,7 @@ def find_base(
     candidates, problem, is_doubted = _intact_candidates(checks, same_data)
     for backup in candidates:
         _check_is_new(storage, backup, end_ts)
-    base = BaseBackup(0, "", f"a full backup, because {problem}")
+    base = _full(problem)
     if candidates:
         base = _choose_base(checks, subject, candidates, end_ts, full_every, nothing)
     warnings = *catalog.access_warnings_beside(problem), *warnings
@@ -158,6 +163,10 @@ def _key_warnings(catalog: Catalog, subject: BackupIdentity) -> tuple[str, ...]:
     )
 
 
+def _full(reason: str) -> BaseBackup:
+    return BaseBackup(0, "", f"a full backup, because {reason}")
+
+
 def _with_warnings(base: BaseBackup, *warnings: str) -> BaseBackup:
     return structs.replace(base, warnings=(*base.warnings, *warnings))
 
@@ -209,13 +218,13 @@ def _first_of_chain(
     own = [each for each in others if each.facts.cluster_id in (None, subject.cluster_id)]
     is_of_cluster = subject.is_only_store or not subject.store_id
     if is_of_cluster and any(_find_difference_on_any_store(e, subject) is None for e in own):
-        return BaseBackup(0, "", "a full backup, because the cluster's stores have changed")
+        return _full("the cluster's stores have changed")
     if unfit := [each for each in own if not _is_of_other_store(each, subject)]:
         raise _no_base_error(storage, unfit, subject)
     if others and not own:
-        return BaseBackup(0, "", "a full backup, because the cluster is new")
+        return _full("the cluster is new")
     kind = _describe_missing_kind(catalog, subject)
-    return BaseBackup(0, "", f"a full backup, because there is no earlier backup{kind} to build on")
+    return _full(f"there is no earlier backup{kind} to build on")
 
 
 def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
@@ -224,8 +233,8 @@ def _check_is_new(storage: Storage, backup: BackupSummary, end_ts: int) -> None:
     if found_end < end_ts or (through is not None and through < end_ts):
         return
     raise UsageError(
-        f"{storage.url}: nothing to back up: backup {backup.name} already ends at {found_end} "
-        f"({format_ts(found_end)}), which is not before --end-ts {end_ts} ({format_ts(end_ts)}); "
+        f"{storage.url}: nothing to back up: backup {backup.name} already ends at "
+        f"{describe_ts(found_end)}, which is not before --end-ts {describe_ts(end_ts)}; "
         "specify a later --end-ts"
     )
 
@@ -273,7 +282,7 @@ def _choose_base(
             reason = f"{found.name} has no digests of its key-value pairs to compare with"
             break
         return _create_base(found, loaded, contents)
-    base = _with_reached(storage, BaseBackup(0, "", f"a full backup, because {reason}"), candidates)
+    base = _with_reached(storage, _full(reason), candidates)
     if warning and not damage:
         return _with_warnings(base, warning)
     return _with_warnings(base, *_damage_warning(damage, base, is_doubted=False))
@@ -353,25 +362,22 @@ def _usable_keys(chain: BaseChain, subject: BackupIdentity, end_ts: int) -> KeyS
 def find_base_of_window(
     storage: Storage,
     subject: BackupIdentity,
-    start_ts: int,
-    slack: int | None,
+    request: BackupRequest,
+    scope: Scope,
     kept: str = "",
     catalog: Catalog | None = None,
 ) -> BaseBackup:
     """Find the base of an incremental backup whose start timestamp the user specified.
 
-    The base is the backup that ends at `start_ts`. If there is no usable one, the result has an
-    empty name.
-
-    `slack` is None unless the user specified a relative time, which rarely equals the end of a
-    backup. The newest backup that ends at or before `start_ts` is then used, or a nearer one that
-    ends at most `slack` (a difference of TSOs) later, because a scheduled job can start early.
+    The base is the backup that ends at the timestamp that `_meant_start` returns. If there is no
+    usable one, the result has an empty name: a full backup if the start is relative or has moved,
+    and otherwise the time range as it was specified.
 
     If that backup is damaged or has another key, the result starts earlier, so that the new backup
     can be restored.
     """
     catalog = _read_catalog(storage, kept, catalog)
-    warnings = *catalog.access_warnings, *_key_warnings(catalog, subject)
+    warnings = catalog.access_warnings + _key_warnings(catalog, subject)
     same_data = [
         backup
         for backup in catalog.chains.oldest_first
@@ -381,33 +387,53 @@ def find_base_of_window(
         and _find_difference(backup, subject) is None
         and (backup.facts.base or not catalog.chains.is_orphan(backup))
     ]
-    end_ts = _nearest_end(same_data, start_ts, slack)
+    start_ts = scope.start_ts
+    slack = (scope.end_ts - start_ts) // _SLACK_DIVISOR if request.start_by_clock else None
+    ends = [each.facts.end_ts or 0 for each in same_data]
+    end_ts = _meant_start(ends, scope, slack) if request.start_is_time else start_ts
+    is_exact = slack is None and end_ts == start_ts
     readable = [each for each in same_data if _fits_key(catalog, each, subject)]
     base, problem, is_doubted = BaseBackup(start_ts, "", ""), "", False
     if any(each.facts.end_ts == end_ts for each in readable):
-        first_ts = end_ts if slack is None else 0
+        first_ts = end_ts if is_exact else 0
         ending = [each for each in readable if first_ts <= (each.facts.end_ts or 0) <= end_ts]
         found, problem, is_doubted = _newest_intact(
             RestoreChecks(storage, catalog), ending, subject
         )
         base = found or base
     elif other := next((each for each in same_data if each.facts.end_ts == end_ts), None):
-        reason = f"a full backup, because the chain of {other.name} has another encryption key"
-        return _with_warnings(BaseBackup(0, "", reason), *(warnings or (f"this is {reason}",)))
+        base = _full(f"the chain of {other.name} has another encryption key")
+        return _with_warnings(base, *(warnings or (f"this is {base.note}",)))
     if not (base.name or problem):
         problem = _unreadable_base(catalog, start_ts, slack)
-    if problem and not base.name:
-        base = BaseBackup(0, "", f"a full backup, because {problem}")
+    if not base.name and (problem or not is_exact):
+        base = _full(problem or "there is no earlier backup to build on")
+    elif not base.name:
+        warnings += (
+            f"no complete backup of this data ends at --start-ts {describe_ts(start_ts)}, so this "
+            "incremental backup has no base and cannot be restored alone; use --incremental "
+            "instead of --start-ts to continue from the newest backup",
+        )
+    elif base.start_ts != start_ts:
+        moved = f", and starts at its end instead of --start-ts {format_ts(start_ts)}"
+        base = structs.replace(base, note=base.note + moved)
     return _with_warnings(base, *warnings, *_damage_warning(problem, base, is_doubted))
 
 
-def _nearest_end(backups: Sequence[BackupSummary], start_ts: int, slack: int | None) -> int:
-    """Return the end timestamp of the backup that a start timestamp means, or else that TSO."""
+def _meant_start(ends: Sequence[int], scope: Scope, slack: int | None) -> int:
+    """Return the one of the backups' `ends` that a start time means, or else that time.
+
+    A calendar time, which has no `slack`, means the newest end if that is not later. A relative
+    time means the last end before it, or a nearer one at most `slack` (a difference of TSOs) after
+    it, because a job can start early. If the chain is younger, it means the chain's newest end.
+    """
+    start_ts = scope.start_ts
     if slack is None:
-        return start_ts
-    ends = (each.facts.end_ts or 0 for each in backups)
+        newest = max(ends, default=start_ts)
+        return newest if newest <= min(end_of_millisecond(start_ts), scope.end_ts) else start_ts
+    newest = max((ts for ts in ends if ts < scope.end_ts), default=start_ts)
     near_enough = (ts for ts in ends if ts <= start_ts + slack)
-    return min(near_enough, key=lambda ts: (abs(ts - start_ts), ts), default=start_ts)
+    return min(near_enough, key=lambda ts: (abs(ts - start_ts), ts), default=newest)
 
 
 def _newest_intact(

@@ -33,7 +33,7 @@ def holding_gc(
     """
     hold = request.gc_hold
     with stores.holding_gc(request) as cluster_id:
-        is_open = request.incremental or request.start_by_clock or request.resume_newest or in_round
+        is_open = request.incremental or request.start_is_time or request.resume_newest or in_round
         if hold is not None and cluster_id and is_open:
             # The backup itself reports a repository that cannot be read.
             with (
@@ -52,7 +52,7 @@ def holding_gc(
 
 def _base_timestamps(catalog: Catalog, request: BackupRequest, cluster_id: int) -> Iterator[int]:
     """Yield the end timestamps of the backups that an incremental backup may continue from."""
-    if not (request.incremental or request.start_by_clock):
+    if not (request.incremental or request.start_is_time):
         return
     latest = request.scope.end_ts if request.incremental else request.scope.start_ts
     rules = request.filter_rules

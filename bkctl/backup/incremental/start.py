@@ -16,7 +16,6 @@ from bkctl.backup.plaintext import (
     describe_unchecked_key,
 )
 from bkctl.backup.request import BackupRequest
-from bkctl.codec.tso import format_ts
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import Catalog
@@ -25,10 +24,6 @@ from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope
 from bkctl.storage.base import Storage
 from bkctl.verdict.notice import Notify
-
-# A scheduled job may start early by this fraction of its time range. For a day, that is 72 minutes,
-# which includes the change to daylight saving time.
-_SLACK_DIVISOR = 20
 
 
 def build_backup_identity(
@@ -77,8 +72,10 @@ def find_start(
 
     def find(kept: str = "") -> BaseBackup:
         """Choose the base; the backup named `kept` is eligible even if its chain is corrupt."""
+        if scope.start_ts and not request.incremental:
+            return find_base_of_window(storage, subject, request, scope, kept, catalog)
         if not request.incremental:
-            return _find_base_at_start_ts(request, scope, subject, storage, notify, kept, catalog)
+            return BaseBackup(0, "", "", warnings=key_warnings_of_full(storage, subject, catalog))
         empty = None  # the digest of a RawKV range without keys
         if scope.has_plain_keys:
             empty = ContentHash(request.cipher.content_key if request.cipher else b"").digest()
@@ -97,28 +94,4 @@ def find_start(
         base = replace(base, warnings=(*base.warnings, unchecked))
     for warning in base.warnings:
         notify(warning)
-    return base
-
-
-def _find_base_at_start_ts(
-    request: BackupRequest,
-    scope: Scope,
-    subject: BackupIdentity,
-    storage: Storage,
-    notify: Notify,
-    kept: str,
-    catalog: Catalog | None,
-) -> BaseBackup:
-    """Return the backup that ends at an explicit `--start-ts`; warn if there is none."""
-    if not (start_ts := scope.start_ts):
-        return BaseBackup(0, "", "", warnings=key_warnings_of_full(storage, subject, catalog))
-    slack = (scope.end_ts - start_ts) // _SLACK_DIVISOR if request.start_by_clock else None
-    base = find_base_of_window(storage, subject, start_ts, slack, kept, catalog)
-    if base.start_ts and not base.name:
-        notify(
-            f"no complete backup of this data ends at --start-ts {start_ts} "
-            f"({format_ts(start_ts)}), so this incremental backup has no base and cannot be "
-            "restored alone; use --incremental instead of --start-ts to continue from the newest "
-            "backup"
-        )
     return base

@@ -158,6 +158,8 @@ class Joining:
         reserved = reserve_backup(request, self._storage, ident)
         for warning in reserved.base.warnings:
             self._notify(warning)
+        if request.start_is_time and reserved.base.note:
+            self._notify(routine(f"chain: {reserved.base.note}"))
         folder = reserved.folder
         self._held.enter_context(
             folder.lock(ident.store_id, "backup --part", self._notify, request.wait_lock)

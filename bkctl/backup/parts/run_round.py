@@ -155,7 +155,7 @@ class _Member:
         """Return whether a new incremental backup would select another base than this one did."""
         request, ident = self._request, self._round.ident
         settings = find_round_settings(self._folder)
-        if settings is None or not request.incremental:
+        if settings is None or not (request.incremental or request.start_is_time):
             return False
         scope = request.scope.checked_of(ident.api_version, request.source.path)
         subject = build_backup_identity(request, scope, ident.cluster_id, 0)

@@ -62,8 +62,9 @@ failed because of transaction locks; 5 published, but it differs from TiKV's
 checksums; 6 another run is backing up this store or holds the repository lock,
 nothing was started; 7 published, but some Regions had no Raft quorum
 (--allow-minority); 8 published, but some keys are lost or uncertain
-(--skip-damaged), this machine's clock is behind the stores' commits, or a
-running store has not reached --end-ts; 129/130/143 interrupted.
+(--skip-damaged), this machine's clock is behind the stores' commits, a running
+store has not reached --end-ts, or --start-ts continues none of the repository's
+backups; 129/130/143 interrupted.
 """
 
 

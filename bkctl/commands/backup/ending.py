@@ -4,15 +4,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from typer.main import get_current_context  # type: ignore[attr-defined]
+
+from bkctl.commands.runtime.advice import advised_command
 from bkctl.commands.runtime.verdict import current_verdict
-from bkctl.errors import KeyIsLockedError, RangesFailedError
+from bkctl.errors import Advice, KeyIsLockedError, RangesFailedError
+from bkctl.verdict.kinds import Kind
+from bkctl.verdict.notice import Notice
 from bkctl.verdict.outcome import DIFFERENT, Outcome
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report import Report
+    from bkctl.storage.url import StorageSpec
 
 
-def finish_backup(report: Report, *, ends_by_clock: bool = False) -> Outcome:
+def finish_backup(
+    report: Report, repository: StorageSpec, *, ends_by_clock: bool = False
+) -> Outcome:
     """Settle the outcome of the run that has produced `report`, and return it.
 
     `ends_by_clock` says that the end timestamp is relative to the clock, and not one that the user
@@ -22,6 +30,8 @@ def finish_backup(report: Report, *, ends_by_clock: bool = False) -> Outcome:
 
     if report.errors or not report.is_published:
         return current_verdict().finish(failure_of(report))
+    if report.start_ts and not report.base:
+        _admit_missing_base(report, repository, ends_by_clock)
     by_clock = NoteKind.LATER_COMMITS, NoteKind.LATER_WRITES
     lacks_commits = any(map(report.noted, by_clock if ends_by_clock else [NoteKind.FUTURE_END]))
     return current_verdict().finish(
@@ -29,6 +39,26 @@ def finish_backup(report: Report, *, ends_by_clock: bool = False) -> Outcome:
         is_partial=report.is_damaged or lacks_commits,
         has_minority=bool(report.minority),
     )
+
+
+def _admit_missing_base(report: Report, repository: StorageSpec, ends_by_clock: bool) -> None:
+    """Tell the verdict if a backup cannot be restored, unless it is the repository's first."""
+    from bkctl.backup.plaintext import catalog_if_readable
+    from bkctl.storage.url import open_storage
+
+    with open_storage(repository) as storage:
+        catalog = catalog_if_readable(storage)
+    published = {e.name: e for e in catalog.backups if e.is_complete or e.damage} if catalog else {}
+    own = published.pop(report.name, None)
+    # It can continue a backup that it does not name, such as one of br.
+    if not (catalog and own and published and (problem := catalog.chains.base_problem(own))):
+        return
+    values = {"start_ts": 0, "name": None, "resume": None}
+    advice = Advice("", values | ({"end_ts": None} if ends_by_clock else {}))
+    command = advised_command(get_current_context(), advice)
+    how = f"run: {command}" if command else "repeat bkctl backup --part with --start-ts 0"
+    why = f"{problem}. To take a full backup, {how}"
+    current_verdict().admit([Notice(Kind.NO_BASE, {"backup": report.name, "why": why})])
 
 
 def failure_of(report: Report) -> Outcome:

@@ -47,7 +47,7 @@ def log_ending(report: Report, *, salvages: bool = False, is_part: bool = False)
     for note in report.notes:
         if not log.has_warned(note):
             log.info("notice", note)
-    may_be_empty = is_part or report.start_ts or report.mode == "raw"
+    may_be_empty = is_part or report.start_ts or report.mode == "raw" or not report.covered
     if report.is_published and not (report.total_kvs or may_be_empty):
         log.warning("empty", _EMPTY)
     if report.uncovered:

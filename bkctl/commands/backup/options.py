@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec.structs import asdict, replace
 
+from bkctl.codec.tso import is_relative_timestamp
 from bkctl.commands.backup.executors import DaskChoice, Executors
 from bkctl.commands.framework.command_line import Printed, mask_logins
 from bkctl.commands.framework.declare import (
     AllowGaps,
-    FromClock,
     Jobs,
     Progress,
     ProgressMode,
@@ -41,7 +41,7 @@ from bkctl.commands.options.store import (
     check_region_map,
 )
 from bkctl.commands.options.table_filter import Filter, table_filter
-from bkctl.commands.options.time_range import Window, check_clock
+from bkctl.commands.options.time_range import TypedTime, Window, check_clock
 from bkctl.commands.options.tls import TlsOptions
 from bkctl.commands.parsing.sizes_durations import duration, share
 from bkctl.commands.runtime.verdict import current_verdict
@@ -201,7 +201,7 @@ SkipDamaged = Annotated[
     bool,
     option(
         "--skip-damaged",
-        help=("Back up the readable data of a corrupt store, and list the unreadable key ranges."),
+        help="Back up the readable data of a corrupt store, and list the unreadable key ranges.",
     ),
 ]
 Confirm = Annotated[
@@ -305,7 +305,8 @@ class BackupOptions(OptionGroup, frozen=True):
         return BackupRequest(
             **asdict(self.access.proving(source)),
             storage=self.repository.spec(cipher),
-            start_by_clock=isinstance(self.window.start_ts, FromClock),
+            start_is_time=isinstance(self.window.start_ts, TypedTime),
+            start_by_clock=is_relative_timestamp(str(self.window.start_ts)),
             name=self.naming.name,
             sst=self.files.format(),
             resume=self.naming.resume,

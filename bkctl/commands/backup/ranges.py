@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec import Struct, structs
 
-from bkctl.codec.tso import format_ts
+from bkctl.codec.tso import describe_ts
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import ReadAll, notify, option, required
 from bkctl.commands.options.key_range import KeysOfKeyspace
@@ -129,7 +129,9 @@ def ranges(
     remote = hosts.stores(access, pd, tls, db=db, store_id=store_id)
     if remote is not None and keys.has_name:
         pd, tls = pd_of_topology(remote, pd, tls)
-    choice = region_map or ("store" if db or remote else required("--region-map", region_map))
+    if not (region_map or remote):
+        required("--db", db or None)
+    choice = region_map or "store"
     scope = Scope(window.end, window.start, is_raw=raw.raw, family=raw.family())
     opening = access.openings(db if remote is None else remote.paths, api_version=raw.api_number)
     if len(opening) > 1 or remote:
@@ -309,10 +311,10 @@ def _show(plan_output: _PlanOutput, scope: Scope, as_json: bool, as_csv: bool) -
 def _describe_scope(scope: Scope) -> str:
     if scope.is_raw:
         return f"RawKV data in column family {scope.family}"
-    until = f"{scope.end_ts} ({format_ts(scope.end_ts)})"
+    until = describe_ts(scope.end_ts)
     if scope.start_ts == 0:
         return f"full, as of {until}"
-    return f"incremental, after {scope.start_ts} ({format_ts(scope.start_ts)}) up to {until}"
+    return f"incremental, after {describe_ts(scope.start_ts)} up to {until}"
 
 
 def _lists(plan_output: _PlanOutput) -> Iterator[tuple[str, OutputRows]]:

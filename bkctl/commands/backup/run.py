@@ -34,6 +34,7 @@ from bkctl.source.workers import Executor
 from bkctl.store.datadir.layout import is_encrypted
 from bkctl.ui.progress.listeners import make_listener
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
+from bkctl.ui.reports.plans import why_no_ranges
 from bkctl.ui.reports.summary import print_figures, print_outcome, print_window
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count
@@ -52,7 +53,9 @@ def run_backup(
         report = watch.report = with_cost(report, watch.downloads.size)
     if (report.errors or report.uncovered or report.is_damaged) and not request.scope.is_raw:
         load_report_table_names(report, request.storage, request.cipher)
-    status = finish_backup(report, ends_by_clock=options.window.ends_by_clock).status
+    status = finish_backup(
+        report, request.storage, ends_by_clock=options.window.ends_by_clock
+    ).status
     if options.output.json:
         print_json(report_document(report) | {"status": status})
     else:
@@ -145,7 +148,7 @@ def _run_round(
         report = replace(outcome.sealing.report, cost=cost)
         report = watch.report = with_cost(report, watch.downloads.size)
         sealing = replace(outcome.sealing, report=report)
-        report_outcome(sealing, as_json=options.output.json, ends_by_clock=True)
+        report_outcome(sealing, request.storage, as_json=options.output.json, ends_by_clock=True)
     else:
         assert outcome.sealed is not None
         report = outcome.sealed
@@ -156,7 +159,7 @@ def _run_round(
             own = replace(own, confirmation=report.confirmation)
             own = watch.report = with_cost(own, watch.downloads.size)
         watch.is_skipped = outcome.is_late
-        status = finish_backup(report, ends_by_clock=True).status
+        status = finish_backup(report, request.storage, ends_by_clock=True).status
         if options.output.json:
             print_json({**own.to_json_dict(), "status": status, "left": [], "sealed": True})
         elif own is not report:
@@ -228,16 +231,16 @@ def _log_difference(report: Report) -> None:
 
 
 def _print_summary(report: Report) -> None:
-
     page = Page.of_stdout()
     counts = report.ranges
     print_outcome(page, report)
     print_window(page, report)
     if report.note:
         page.line(f"  chain   {report.note}")
+    why = "" if counts.total or report.covered else why_no_ranges(report.skipped, report.gaps)
     page.line(
         f"  ranges  {counts.done} of {counts.total} done, {counts.failed} failed, "
-        f"{counts.skipped} skipped"
+        f"{counts.skipped} skipped{why}"
     )
     print_figures(page, report)
     if report.is_damaged:
@@ -262,7 +265,6 @@ def _print_summary(report: Report) -> None:
 def _print_part_summary(
     report: Report, sealing: str = "not sealed yet (bkctl seal publishes the backup)"
 ) -> None:
-
     page, counts = Page.of_stdout(), report.ranges
     state = "finished" if report.status == "ok" else report.shown_status
     page.line(

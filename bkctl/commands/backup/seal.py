@@ -23,6 +23,7 @@ from bkctl.ui.terminal.output import Page, print_json
 if TYPE_CHECKING:
     from bkctl.backup.parts.seal import SealOutcome
     from bkctl.repository.backup_dir.report import Report
+    from bkctl.storage.url import StorageSpec
 
 HELP = """\
 This command is needed only after bkctl backup --part with an absolute --end-ts. Without one, the
@@ -45,7 +46,7 @@ Exit codes: 0 backup published; 1 failure; 2 no such backup, or invalid option;
 3 data is missing, and the backup is not published; 4 like 3, but only because
 of transaction locks; 6 a per-store backup or another run is still in progress;
 7 published, but some Regions had no Raft quorum (backup --allow-minority);
-129/130/143 interrupted.
+8 published, but its base backup is missing; 129/130/143 interrupted.
 """
 
 
@@ -75,7 +76,8 @@ def seal(
     with OutcomeReporter("backup", hooks, failed) as watch:
         from bkctl.backup.parts.seal import seal as seal_parts
 
-        with repository.open(encryption.cipher()) as storage:
+        cipher = encryption.cipher()
+        with repository.open(cipher) as storage:
             outcome = seal_parts(
                 storage,
                 name,
@@ -84,16 +86,18 @@ def seal(
                 wait_lock=wait_lock or 0,
             )
         watch.report = outcome.report
-        report_outcome(outcome, as_json=output.json)
+        report_outcome(outcome, repository.spec(cipher), as_json=output.json)
 
 
-def report_outcome(outcome: SealOutcome, *, as_json: bool, ends_by_clock: bool = False) -> None:
+def report_outcome(
+    outcome: SealOutcome, repository: StorageSpec, *, as_json: bool, ends_by_clock: bool = False
+) -> None:
     """Settle, print and log the result of an attempt to publish a `--part` backup."""
     from bkctl.commands.backup.part_advice import describe_run
 
     report = outcome.report
     remedies = [describe_run(run, report.storage, report.name) for run in outcome.remedies]
-    status = finish_backup(report, ends_by_clock=ends_by_clock).status
+    status = finish_backup(report, repository, ends_by_clock=ends_by_clock).status
     if as_json:
         print_json({**report.to_json_dict(), "status": status, "remedies": remedies})
     else:

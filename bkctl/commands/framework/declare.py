@@ -174,7 +174,6 @@ DryRun = Annotated[
 
 _EXAMPLES = {
     "--db": "a store's directory, such as /var/lib/tikv; or --topology NAME for a TiUP cluster",
-    "--region-map": "a JSON file from PD, or 'store' to use the store's own Region records",
     "--storage": "such as local:///backups",
     "--to": "a new output directory; restore also accepts --pd for a cluster",
 }

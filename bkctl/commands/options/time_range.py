@@ -8,13 +8,30 @@ from functools import cached_property
 from pathlib import Path
 from typing import Annotated
 
-from bkctl.codec.tso import MAX_TSO, compose, format_ts, is_in_future, parse_timestamp
+from bkctl.codec.tso import MAX_TSO, compose, describe_ts, format_ts, is_in_future, parse_timestamp
 from bkctl.commands.framework.declare import FromClock, explain_point, option, parse_point, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.errors import AccessError, UsageError
 from bkctl.process.host.host_errors import from_readable_stores
 from bkctl.store.datadir.last_write import last_write
 from bkctl.ui.terminal import log
+
+
+class TypedTime(int):
+    """A TSO that the user wrote as a time. It prints as `text`, because a TSO would be exact."""
+
+    text: str
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def _parse_start(text: str) -> int:
+    if text.strip().isdigit():
+        return parse_ts(text)
+    start = TypedTime(parse_ts(text))
+    start.text = text
+    return start
 
 
 class Window(OptionGroup, frozen=True, dict=True):
@@ -28,11 +45,11 @@ class Window(OptionGroup, frozen=True, dict=True):
         option(
             "--start-ts",
             metavar="TS",
-            parser=parse_ts,
+            parser=_parse_start,
             help=(
-                "Back up only changes committed after this time. Accepts a TSO, an RFC 3339 "
-                "time, now, or a relative time such as -15m. The default, 0, takes a full "
-                "backup."
+                "Back up only changes committed after this time. A TSO is exact. An RFC 3339 time "
+                "after the newest backup means that backup's end. A relative time such as -24h "
+                "continues the chain, or starts one. The default, 0, takes a full backup."
             ),
         ),
     ] = None
@@ -73,8 +90,8 @@ class Window(OptionGroup, frozen=True, dict=True):
         end = self.end if end is None else end
         if self.start > end:
             raise UsageError(
-                f"--start-ts {self.start} ({format_ts(self.start)}) is later than --end-ts {end} "
-                f"({format_ts(end)}); specify an earlier --start-ts or a later --end-ts"
+                f"--start-ts {describe_ts(self.start)} is later than --end-ts {describe_ts(end)}; "
+                "specify an earlier --start-ts or a later --end-ts"
             )
 
     def explain_end(self) -> None:
@@ -91,7 +108,7 @@ class Window(OptionGroup, frozen=True, dict=True):
             log.warning(
                 "future_end",
                 (
-                    f"--end-ts {self.end} ({format_ts(self.end)}) is in the future: this machine's "
+                    f"--end-ts {describe_ts(self.end)} is in the future: this machine's "
                     f"clock shows {format_ts(compose(int(now * 1000)))}. Later commits will be "
                     "missing from this backup, and --incremental will not use it as a base. "
                     "Correct the clock, or omit --end-ts"

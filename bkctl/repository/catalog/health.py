@@ -94,6 +94,7 @@ class ChainHealth(Struct, frozen=True):
     - `age`: the seconds since that chain's recovery point, or None if that is unknown.
     - `warnings`: the reasons for the condition other than `problems`, and other hazards.
     - `running_since`: when the backup that is being taken was started, or "".
+    - `is_unfounded`: `newest` has no base and names none, so repeating its command will not help.
     """
 
     condition: Condition
@@ -105,6 +106,7 @@ class ChainHealth(Struct, frozen=True):
     problems: tuple[Problem, ...]
     warnings: tuple[str, ...]
     running_since: str = ""
+    is_unfounded: bool = False
 
     @property
     def size(self) -> int:
@@ -264,6 +266,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
                 tuple(problems),
                 () if condition is Condition.ARCHIVED else tuple(filter(None, warnings)),
                 running,
+                chains.is_orphan(newest) and not newest.facts.base,
             )
         )
     return found
@@ -359,7 +362,8 @@ def _problems(
             findings.append(OpenFinding(FindingKind.FILES, backup.damage))
         lost_its_base = chains.is_orphan(backup) and chains.base_of(backup) is None
         if lost_its_base and not chains.access_problem(backup):
-            findings.append(OpenFinding(FindingKind.FILES, chains.base_problem(backup)))
+            remedy = "" if backup.name in needed else "; copy it back, or use bkctl delete"
+            findings.append(OpenFinding(FindingKind.FILES, chains.base_problem(backup) + remedy))
         elif backup is newest and (why := chains.base_problem(backup) or backup.gap):
             findings.append(OpenFinding(FindingKind.FILES, why))
         if backup is newest and backup.facts.is_partial:

@@ -459,7 +459,9 @@ def why_not_restorable(chains: Chains, backup: BackupSummary) -> str:
     if problem := chains.access_problem(backup):
         return f"not pruned while its base backup {problem}"
     if chains.is_orphan(backup):
-        return "cannot be restored because its base backup is missing; never pruned"
+        return (
+            "cannot be restored because its base backup is missing; use bkctl delete to remove it"
+        )
     for base in chains.chain_of(backup):
         if not base.is_complete:
             return f"depends on {base.name}, which is corrupt; never pruned"

@@ -329,7 +329,15 @@ def _totals(plan: Plan, sizes: Sequence[int | None]) -> str:
         parts.append(f"{'over' if None in sizes else 'about'} {format_size(known_size)}")
     if known_keys:
         parts.append(f"{'over' if None in keys else 'about'} {format_count(known_keys, 'key')}")
-    return "total: " + ", ".join(parts)
+    why = "" if plan.ranges or plan.unchanged else why_no_ranges(plan.skipped, plan.gaps)
+    return "total: " + ", ".join(parts) + why
+
+
+def why_no_ranges(skipped: Sequence[SkippedRegion], gaps: Sequence[KeyRange]) -> str:
+    """Return a clause that says why a plan covers no keys, or "" if its Regions do not tell."""
+    if skipped:
+        return f", because the store leads no Region to read ({skipped[0].reason})"
+    return ", because no Region covers these keys" if gaps else ""
 
 
 @functools.lru_cache(maxsize=1 << 12)

@@ -29,6 +29,13 @@ _WORST_FIRST = (
     Condition.AMBIGUOUS,
     Condition.STALE,
 )
+_REMEDIES = {
+    Condition.WRONG_KEY: "find the key of these backups; if it is lost, back up with --overrule "
+    "lost-key",
+    Condition.INCOMPLETE: "take a backup of all stores with their Raft logs, if you have them",
+    Condition.AMBIGUOUS: "give each backup job its own repository, or check each store with "
+    "--store-id",
+}
 
 
 class RepositoryStatus(Struct, frozen=True):
@@ -270,24 +277,22 @@ def _next_step(status: RepositoryStatus, chain: ChainHealth) -> tuple[str, str]:
 
     name = chain.newest.name
     current = {each.finding.kind: each.backup for each in chain.problems if each.is_current}
+    if chain.is_unfounded:
+        return "take a full backup, and schedule --incremental instead of --start-ts", ""
     if FindingKind.ACCESS in current and FindingKind.FILES not in current:
         advice = "take a full backup; or make the files readable, and then check them"
         return advice, command("verify", current[FindingKind.ACCESS])
     if chain.condition is Condition.DAMAGED:
         advice = "run the scheduled backup now, which avoids the damage; to see what is affected"
         return advice, command("verify", current.get(FindingKind.FILES, name))
-    if chain.condition is Condition.WRONG_KEY:
-        return "find the key of these backups; if it is lost, back up with --overrule lost-key", ""
-    if chain.condition is Condition.INCOMPLETE:
-        return "take a backup of all stores, without --allow-gaps and --allow-minority", ""
+    if chain.condition in _REMEDIES:
+        return _REMEDIES[chain.condition], ""
     if FindingKind.REPLICAS in current:
         return "run bkctl doctor on the cluster, and remove the store that it names", ""
     if FindingKind.ROWS in current:
         return "list the inconsistent tables", command("verify", name, "--level", "rows")
     if current:
         return "run the scheduled backup now, and repeat the check that failed", ""
-    if chain.condition is Condition.AMBIGUOUS:
-        return "give each backup job its own repository, or check each store with --store-id", ""
     if chain.condition is Condition.STALE:
         if chain.running_since:
             return "let the running backup finish, and find out why it is late", ""

@@ -150,7 +150,7 @@ def test_incremental_backup_without_a_base_cannot_be_restored(site: Site) -> Non
     assert site.back_up("base", 3).code == 0
     site.change(4, b"a1")
     done = site.back_up("orphan", 6, "--start-ts", at(3.5))
-    assert done.code == 0
+    assert done.code == 8
     assert "no complete backup of this data ends at --start-ts" in done.stderr
     assert site.run("restore", "orphan", "--to", site.store.with_name("out")).code != 0
     assert site.back_up("next", 7, "--incremental").code == 0

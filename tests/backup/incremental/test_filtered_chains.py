@@ -268,7 +268,9 @@ def test_each_filter_has_its_own_chain_and_retention(shop):
     since = ("--start-ts", second["end_ts"])
     assert shop.back_up("shop3", *since, *FILTER).document["base"] == "shop2"
     for name, options in (("stray1", ()), ("stray2", other)):
-        assert shop.back_up(name, *since, *options).document["base"] == ""
+        window = *since, "--end-ts", shop.tidb.mark(), "--name", name, "--json"
+        stray = bkctl("backup", *shop.source, *shop.storage, *window, *options)
+        assert (stray.code, stray.document["base"]) == (8, "")
         assert bkctl("scan", name, *shop.storage).code == 2
         shutil.rmtree(shop.nights.repository / name)
     shop.tidb.ts += 2000 << 18

@@ -15,6 +15,7 @@ from bkctl.backup.parts import register, run_round
 from bkctl.backup.parts.finished_ranges import as_final
 from bkctl.backup.parts.parts_dir import PartsFolder
 from bkctl.backup.parts.quorum import Quorum
+from bkctl.codec.tso import compose, format_ts, physical_ms
 from bkctl.errors import CancelledError
 from bkctl.source.plan import tidb_safe_point
 from bkctl.storage.url import open_storage, parse_storage
@@ -196,6 +197,26 @@ def test_a_single_store_seals_its_own_round_of_selected_tables(tmp_path: Path) -
     assert in_round.code == 0, in_round.stderr
     alone = bkctl("backup", "--storage", tmp_path / "alone", *common)
     assert figures(in_round.document) == figures(alone.document)
+
+
+def test_a_start_time_continues_the_chain_and_an_exact_start_may_exit_with_8(
+    tmp_path: Path,
+) -> None:
+    (store,) = unpack("tidb", tmp_path)
+    storage, first, second = tmp_path / "chain", 471323383066525698, 471323395321495554
+
+    def night(name: str, start: object, end_ts: int) -> tuple[Outcome, Outcome]:
+        window = "--start-ts", start, "--end-ts", end_ts, "--name", name
+        done = bkctl("backup", "--part", "--db", store, "--storage", storage, *window)
+        assert done.code == 0, done.stderr
+        return done, bkctl("seal", name, "--storage", storage, "--json")
+
+    assert night("full", "-3000d", first)[1].document["start_ts"] == 0
+    _, stray = night("stray", first + 1, second)
+    assert (stray.code, "--part with --start-ts 0" in stray.stderr) == (8, True)
+    done, next_ = night("next", format_ts(compose(physical_ms(first) + 5)), second)
+    assert (next_.code, next_.document["base"]) == (0, "full")
+    assert "starts at its end" in done.stderr
 
 
 def test_selected_tables_are_backed_up_incrementally(tmp_path: Path) -> None:

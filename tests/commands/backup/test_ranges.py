@@ -117,7 +117,7 @@ def test_the_whole_key_space_is_one_range() -> None:
 @pytest.mark.parametrize(
     ("arguments", "what"),
     [
-        ([], "--region-map is missing"),
+        ([], "--db is missing"),
         (["--region-map", "store"], "specify --db"),
         (["--region-map", "nowhere.json"], "nowhere.json"),
         (["--region-map", "none", "--json", "--csv"], "--json and --csv"),
@@ -236,3 +236,16 @@ def test_symlinks_in_the_temporary_directory_are_not_followed(
     assert done.returncode == 0, done.stderr
     assert sorted(path.name for path in victim.rglob("*")) == ["deep", "file", "owner"]
     assert os.listdir(temporary) == [name]
+
+
+def test_a_store_that_leads_no_region_is_told_so(sample_store, tmp_path) -> None:
+    options = "--db", sample_store.path, "--region-map", sample_store.region_map, "--store-id", 99
+    reason = ", because the store leads no Region to read (leader is on store 1)"
+    assert f"total: 0 ranges{reason}" in bkctl("ranges", *options[2:]).stdout
+    follower = tmp_path / "follower.json"
+    text = sample_store.region_map.read_text()
+    follower.write_text(text.replace('"store_id":1,', '"store_id":2,'))
+    given = *options[:3], follower, "--storage", tmp_path / "repo", "--allow-gaps", "--jobs", 1
+    done = bkctl("backup", *given)
+    assert reason.replace("store 1", "store 2") in done.stdout
+    assert "--raw" not in done.stderr

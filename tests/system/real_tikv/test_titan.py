@@ -61,7 +61,7 @@ def test_backups_match_tikvs(tmp_path: Path, store: Path, way: str, jobs: int) -
     for window in truth("txn-titan")["windows"]:
         if window["name"] not in WINDOWS:
             continue
-        at = ["--storage", tmp_path / "repo", "--name", window["name"], "--jobs", jobs]
+        at = ["--storage", tmp_path / window["name"], "--jobs", jobs]
         with reading_rows() if way == "rows" else nullcontext(set[str]()) as told:
             found = backup(store, at, window)
         assert found == {key: window[key] for key in FIGURES}

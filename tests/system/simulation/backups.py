@@ -15,7 +15,7 @@ from tests.system.simulation.site import Published, Site, Unfinished, WrongError
 from tests.system.simulation.truth import Answers, either
 
 _RESUMABLE = (3, 4, 128 + signal.SIGTERM)
-_MINORITY, _WRONG_TIME = 7, 8
+_MINORITY, _PARTIAL = 7, 8
 
 
 @dataclass
@@ -73,7 +73,8 @@ def take(
     if begun is not None:
         answers, gaps = either(answers, begun.answers), gaps | begun.gaps
     has_wrong_time = wrong_by < 0 or end_ts > site.clock.ago(-5 * MINUTE)
-    if outcome.code not in (0, _MINORITY, *[_WRONG_TIME] * has_wrong_time):
+    has_no_base = "--start-ts" in options and "has no base" in outcome.stderr
+    if outcome.code not in (0, _MINORITY, *[_PARTIAL] * (has_wrong_time or has_no_base)):
         reasons = facts.reasons(end_ts) + ["it was cut off"] * (is_cut and outcome.code > 128)
         if begun and begun.others != site.here.keys():
             reasons.append("it would build on another backup now")
