@@ -43,7 +43,9 @@ def test_opening_the_store_is_an_error_that_names_the_file(store: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["ranges", "backup", "verify"])
-def test_commands_report_the_crash_without_a_traceback(store: Path, tmp_path: Path, command: str) -> None:
+def test_commands_report_the_crash_without_a_traceback(
+    store: Path, tmp_path: Path, command: str
+) -> None:
     repository = tmp_path / "repo"
     of_store = ("--db", store, "--region-map", "none", "--raw")
     to = ("--storage", repository, "--progress", "none")

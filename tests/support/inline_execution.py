@@ -58,6 +58,7 @@ def inline() -> Iterator[None]:
         patch.setattr(typer.testing, "_get_command", lambda _: group)
         # Make small stores take the same code path as large ones.
         patch.setattr(changed_files, "_MIN_DESCRIBED_BYTES", 0)
+        patch.setattr("bkctl.mvcc.scan.changed_sections._MIN_SKETCHED_KEYS", 1)
         _replace(patch, {Helper: _Helper, WorkerPool: _Pool, Threads: _Threads})
         patch.setattr(view, "is_open", IN_USE.__contains__)
         patch.setattr(BackupDir, "read_report", _once(BackupDir.read_report, REPORT_NAME))

@@ -6,12 +6,15 @@ to.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 from msgspec import Struct, field
 
 from bkctl.codec.strings import I64, ByteStrings, Mask
 from bkctl.mvcc.entries.accounting import Accounting, raw_key_lengths
 from bkctl.mvcc.entries.key_digest import KeySum
+from bkctl.mvcc.entries.key_sketch import HashedVersions
 from bkctl.mvcc.format.keys import TS_SIZE
 from bkctl.mvcc.format.version_batch import decode_timestamps
 
@@ -99,13 +102,12 @@ class EntryBatch(Struct):
         self.segments.append(segment)
         self.size += len(segment)
 
-    def add_keys_to(self, key_sum: KeySum) -> None:
-        """Add the versions in this batch, which must be puts, to an order-independent digest."""
+    def hashed(self, hashes: KeySum) -> Iterator[HashedVersions]:
+        """Yield the hashes of the versions in this batch, which must be puts."""
         for segment in self.segments:
             keys, long_rows = segment.keys, np.flatnonzero(segment.is_long)
             start_ts = decode_timestamps(segment.default_keys)
-            numbers = key_sum.version_numbers(keys, segment.short_values, long_rows, start_ts)
-            key_sum.add_selected(keys, numbers)
+            yield hashes.hash_versions(keys, segment.short_values, long_rows, start_ts)
 
 
 def account_long(accounting: Accounting, default_keys: ByteStrings, values: ByteStrings) -> None:

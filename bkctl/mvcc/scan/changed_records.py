@@ -56,7 +56,7 @@ class RecordCallbacks(Struct, frozen=True):
 WRITES = RecordCallbacks(
     lambda values: values.data.take(values.starts) == PUT,
     lambda ts: bytes([DELETE]) + encode_uvarint(ts),
-    lambda sums, keys, values: sums.record_numbers(keys, WriteRecords.read(values)),
+    lambda sums, keys, values: sums.hash_records(keys, WriteRecords.read(values)).numbers,
 )
 RAW_PAIRS = RecordCallbacks(
     lambda values: ~is_deletion(values), lambda ts: b"\x02", KeySum.pair_numbers
@@ -72,7 +72,7 @@ class ChangedRecords:
         visible: VisibleBatches,
         chain: ChainRecordSource,
         form: RecordCallbacks,
-        visible_keys: KeySum,
+        hashes: KeySum,
         long_values: ValueComparison | None = None,
     ) -> None:
         """Prepare to compare a key range of a store with the earlier backups (the backup chain).
@@ -80,11 +80,11 @@ class ChangedRecords:
         - `visible`: batches of the keys and records that are visible in the store.
         - `chain`: a scan of the records in the backup chain.
         - `form`: how to recognize puts and build deletes in this record format.
-        - `visible_keys`: a digest to which every visible put is added.
+        - `hashes`: hashes the versions of both sides.
         - `long_values`: compares the default CF values too, if they may have been replaced.
         """
-        self._ours = _StoreSide(visible, form, visible_keys)
-        self._theirs = _ChainSide(chain, form, visible_keys)
+        self._ours = _StoreSide(visible, form, hashes)
+        self._theirs = _ChainSide(chain, form, hashes)
         self._form, self._long_values = form, long_values
 
     def take(self) -> tuple[ByteStrings, ByteStrings] | None:
@@ -211,10 +211,8 @@ class _StoreSide:
     `reached` is the last user key that has been read.
     """
 
-    def __init__(
-        self, visible: VisibleBatches, form: RecordCallbacks, visible_keys: KeySum
-    ) -> None:
-        self._visible, self._form, self._sum = visible, form, visible_keys
+    def __init__(self, visible: VisibleBatches, form: RecordCallbacks, hashes: KeySum) -> None:
+        self._visible, self._form, self._sum = visible, form, hashes
         self._keys = _Keys.none()
         self._values = ByteStrings.of(())
         self.reached = b""
@@ -224,7 +222,6 @@ class _StoreSide:
         if not len(self._values) and (read := next(self._visible, None)) is not None:
             keys, self._values = read
             self._keys = _Keys(keys, self._form.numbers(self._sum, keys, self._values))
-            self._sum.add_selected(keys, self._keys.numbers, self._form.is_put(self._values))
             self.reached = keys[len(keys) - 1][:-TS_SIZE]
         return len(self._values) > 0
 
@@ -242,10 +239,8 @@ class _ChainSide:
     It holds both visible and deleted keys. `reached` is the last user key that has been read.
     """
 
-    def __init__(
-        self, records: ChainRecordSource, form: RecordCallbacks, visible_keys: KeySum
-    ) -> None:
-        self._records, self._form, self._sum = records, form, visible_keys
+    def __init__(self, records: ChainRecordSource, form: RecordCallbacks, hashes: KeySum) -> None:
+        self._records, self._form, self._sum = records, form, hashes
         self._keys = _Keys.none()
         self._deleted: list[bytes] = []
         self.reached = b""

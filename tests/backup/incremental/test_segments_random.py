@@ -9,13 +9,14 @@ from collections import Counter
 from itertools import pairwise
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from bkctl.codec.encryption.cipher import random_cipher
-from bkctl.mvcc.entries import key_digest
-from bkctl.mvcc.entries.key_digest import SegmentSums
-from bkctl.mvcc.scan import changed_scan
+from bkctl.mvcc.scan import changed_sections
 from bkctl.mvcc.scan.changed_files import RangeFileReader
+from bkctl.mvcc.scan.changed_sections import SectionWriter
+from bkctl.mvcc.scan.lost_versions import SectionScan
 from bkctl.regions.region_map import RegionMap
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.storage.url import open_storage, parse_storage
@@ -35,32 +36,30 @@ KEYS = [b"k%02d" % number for number in range(40)]
 def ways(monkeypatch):
     """Use one digest per few keys; return a counter of the methods by which changes are found."""
     counts: Counter[str] = Counter()
-    add, find = SegmentSums.add_selected, RangeFileReader.find_additions
-    read = changed_scan._NewerRecords.read
+    add, find, find_lost = SectionWriter.add, RangeFileReader.find_additions, SectionScan.find_lost
 
-    def add_each(self, keys, numbers, selected=None):
-        for start in range(0, len(keys), 4):
-            rows = slice(start, min(start + 4, len(keys)))
-            own = None if selected is None else selected[rows]
-            add(self, keys.slice(rows.start, rows.stop), numbers[rows], own)
+    def add_each(self, versions, selected=None):
+        fours = np.arange(len(versions.keys)) // 4
+        for number in range(fours[-1] + 1):
+            add(self, versions, (fours == number) & (True if selected is None else selected))
 
     def find_additions(*given, **options):
         found = find(*given, **options)
         counts["other files" if found is None else "added" if found.changes else "same"] += 1
         return found
 
-    def read_newer(*given):
-        found = read(*given)
-        counts["digest" if found else "other digest"] += 1
-        if found and given[0]._history_ts < given[0]._since:
-            counts["history"] += 1
-        return found
+    def lost_versions(scan, parts):
+        lost = find_lost(scan, parts)
+        counts["other digest" if lost is None else "sketch" if lost else "digest"] += 1
+        if lost is not None and scan._saved:
+            counts["later backups"] += 1
+        return lost
 
     monkeypatch.setattr("bkctl.repository.catalog.cache._MIN_METADATA_BYTES", 0)
-    monkeypatch.setattr(key_digest, "SEGMENT_KEYS", 8)
-    monkeypatch.setattr(SegmentSums, "add_selected", add_each)
+    monkeypatch.setattr(changed_sections, "SECTION_KEYS", 8)
+    monkeypatch.setattr(SectionWriter, "add", add_each)
     monkeypatch.setattr(RangeFileReader, "find_additions", find_additions)
-    monkeypatch.setattr(changed_scan._NewerRecords, "read", read_newer)
+    monkeypatch.setattr(SectionScan, "find_lost", lost_versions)
     with inline():
         yield counts
 
@@ -111,6 +110,7 @@ class History:
 
     def live_a_day(self) -> None:
         rare = [self.late, self.collect, self.remove, self.ingest, self.drop, self.compact]
+        rare += [self.collect_all, self.collect_all, self.merge, self.damage_cache]
         rare += [self.copy, self.copy, self.revert, self.split, self.roll_back, self.early]
         usual = [self.put, self.put, self.delete, self.early, self.flush, self.nights.restart]
         for _ in range(self.rng.randrange(8)):
@@ -149,6 +149,21 @@ class History:
         for key, _ in self.written[-4:]:
             self.nights.store.collect_garbage(key, at(self.since + 10))
         self.rng.choice([self.compact, self.flush])()
+
+    def collect_all(self) -> None:
+        for key in KEYS:
+            self.nights.store.collect_garbage(key, at(self.since + 10))
+        self.nights.compact(b"a", b"z")
+
+    def merge(self) -> None:
+        if self.nights.repository.exists() and self.cipher is None:
+            merged(self.nights.repository)
+
+    def damage_cache(self) -> None:
+        for path in sorted(self.nights.repository.glob(".bkctl-cache/lists/*/*"))[:1]:
+            data = bytearray(path.read_bytes())
+            data[self.rng.randrange(len(data))] ^= 1
+            path.write_bytes(data)
 
     def remove(self) -> None:
         self.nights.remove(*self.rng.choice(self.written[-50:]))
@@ -196,7 +211,8 @@ def test_chain_equals_the_store_after_any_history(tmp_path, ways):
                 history.add_and_compact()
         history.nights.store.close()
         shutil.rmtree(history.nights.folder)
-    assert ways.keys() == {"same", "added", "other files", "digest", "other digest", "history"}
+    by_digest = {"digest", "sketch", "later backups", "other digest"}
+    assert ways.keys() == {"same", "added", "other files"} | by_digest
 
 
 @pytest.fixture
@@ -233,7 +249,8 @@ def test_digest_is_usable_after_additions_and_a_compaction(nights, ways, lost):
         nights.remove(b"k06" if lost == 26 else b"k05", lost)
     nights.compact(b"a", b"z")
     nights.back_up("four", 40)
-    assert (ways["history"], ways["other digest"]) == ((0, 1) if lost else (1, 0))
+    # Without its later version, a key is older in the store than in the chain.
+    assert (ways["later backups"], ways["other digest"]) == ((0, 1) if lost == 26 else (1, 0))
     assert nights.shown() == nights.there
 
 
@@ -301,12 +318,12 @@ def test_commit_that_is_stored_as_a_lock_is_found_beside_unchanged_files(nights)
 
 
 def test_more_changes_than_can_be_held_are_read_again_from_the_store(nights, ways, monkeypatch):
-    for module in ("changed_files", "changed_scan"):
+    for module in ("changed_files", "lost_versions"):
         monkeypatch.setattr(f"bkctl.mvcc.scan.{module}.MAX_HELD_BYTES", 10)
     nights.put(b"k06", 15, LONG)
     nights.delete(b"k05", 15)
     nights.back_up("two", 20)
-    assert (ways["other files"], ways["digest"], ways["other digest"]) == (0, 1, 0)
+    assert ways.keys() == {"same"}  # The files prove the changes, so no digest has to.
     assert nights.shown() == nights.there
 
 

@@ -124,10 +124,11 @@ def test_accepted_changes_always_bring_the_chain_to_the_stores_state():
             chain, _ = visible([*bulk, *overlay], since)
             overlay = next_day(dice, overlay, since)
             if lists and dice.random() < 0.1:
+                outcomes["lost list"] += 1
                 lists.update(dict.fromkeys(lists, dice.choice([b"", b"x", *lists.values()])))
             store = Store(bulk, overlay, since + NIGHT, *settings)
             found = state and store.find_additions(state, since)
-            outcomes["accepted" if found else "lost list" if store.lacks_list else "refused"] += 1
+            outcomes["accepted" if found else "refused"] += 1
             state = found.state if found else store.record_after_scan()
             if found:
                 by_bytes = {
@@ -152,7 +153,7 @@ def found_in(parts, states, together):
             changes = found.changes and [each.tolist() for each in found.changes]
             kept = found.state and replace(found.state, list_object=b"")
             found = replace(found, changes=changes, state=kept)
-        results.append((found, part.lacks_list))
+        results.append(found)
     return results
 
 

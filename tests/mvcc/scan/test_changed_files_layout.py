@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from bkctl.codec.strings import ByteStrings
 from bkctl.errors import StorageError
-from bkctl.mvcc.entries.key_digest import KeySum
 from bkctl.mvcc.format.keys import MAX_TS, versioned_key
 from bkctl.mvcc.scan import changed_files
 from bkctl.mvcc.scan.changed_files import Additions, FileState, RangeFileReader
@@ -105,7 +104,6 @@ def test_the_same_files_are_not_read_again():
     assert (small.reads, small.is_cached) == (1, False)
     again = reader(8, small, bulk())
     assert (again.find_additions(state, 4), small.reads) == (Additions(None, state), 1)
-    assert again.lacks_list is False
     assert reader(8, Table(3, 6, put(b"c", 2), size=LARGE), small).find_additions(state, 4) is None
 
 
@@ -141,26 +139,19 @@ def test_the_key_list_is_stored_once_and_hashed_with_the_secret():
 
 
 @pytest.mark.parametrize("list_object", [b"", b"lost"])
-def test_a_lost_key_list_is_reported_only_if_it_was_needed(list_object):
+def test_a_lost_key_list_fails_the_proof(list_object):
     state = replace(reader(4, bulk(), Table(2, 0, put(b"d", 3))).record(3), list_object=list_object)
-    for record, is_needed in (put(b"d", 6), True), (put(b"e", 3), False):
-        later = reader(8, bulk(), Table(3, 0, record))
-        assert (later.find_additions(state, 4), later.lacks_list) == (None, is_needed)
+    for record in put(b"d", 6), put(b"e", 3):
+        assert reader(8, bulk(), Table(3, 0, record)).find_additions(state, 4) is None
 
 
-def test_the_history_covers_replaced_versions_and_shows_imports():
-    def additions(*records, secret=b"secret"):
-        state = reader(4, bulk(), secret=secret).record(2)
-        return reader(8, bulk(), Table(2, 0, *records), secret=secret).find_additions(state, 4)
+def test_only_an_imported_long_value_counts_as_an_import():
+    def has_imports(*records):
+        state = reader(4, bulk()).record(2)
+        return reader(8, bulk(), Table(2, 0, *records)).find_additions(state, 4).has_imports
 
-    last = put(b"d", 7)
-    others = put(b"d", 5), put(b"d", 6), Record(b"d", 5, "D")
-    histories = [additions(last).history, *(additions(last, each).history for each in others)]
-    assert len({*histories, additions(last, secret=b"other").history}) == 5
-    assert additions(last, Record(b"d", 5, "L")).history == histories[0]
-    assert additions(Record(b"d", 5, "L")).history == KeySum(b"secret").digest()
-    assert additions(last).has_imports is False
-    assert additions(put(b"d", 7, None, start_ts=7)).has_imports is True
+    assert has_imports(put(b"d", 7, start_ts=7), put(b"e", 7, None)) is False
+    assert has_imports(put(b"d", 7), put(b"e", 7, None, start_ts=7)) is True
 
 
 def test_a_gc_fence_fails_the_proof_or_the_next_one():
@@ -173,14 +164,11 @@ def test_a_gc_fence_fails_the_proof_or_the_next_one():
 
 
 def test_changes_that_do_not_fit_in_memory_need_a_scan(monkeypatch):
-    state, scan = reader(4, bulk()).record(2), Additions(None, None, needs_scan=True)
+    state = reader(4, bulk()).record(2)
     records = put(b"d", 5), put(b"e", 5), put(b"f", 5)
     size = 3 * (len(versioned_key(b"d", 5)) + len(records[0].stored) + 200)
     assert held_size(ByteStrings.of([b"key"]), ByteStrings.of([b"12345"])) == 208
     later = reader(8, bulk(), Table(2, 0, *records))
-    assert later.find_additions(state, 4, scans_changes=True) == scan
-    unchanged = reader(8, bulk(), Table(2, 0, put(b"d", 9)))
-    assert not unchanged.find_additions(state, 4, scans_changes=True).needs_scan
     for limit in size, size - 1:
         monkeypatch.setattr(changed_files, "MAX_HELD_BYTES", limit)
         assert later.find_additions(state, 4).needs_scan is (limit < size)
@@ -280,9 +268,7 @@ def test_a_block_is_cut_at_the_end_of_the_key_range():
 
 def test_a_version_at_the_previous_end_is_no_change():
     state = reader(4, bulk(), Table(2, 0, put(b"d", 4))).record(4)
-    found = reader(8, bulk(), Table(3, 0, put(b"d", 4))).find_additions(
-        state, 4, scans_changes=True
-    )
+    found = reader(8, bulk(), Table(3, 0, put(b"d", 4))).find_additions(state, 4)
     assert (found.needs_scan, found.changes) == (False, None)
 
 

@@ -144,19 +144,6 @@ def test_rawkv_changes_use_rawkv_delete_records() -> None:
     ]
 
 
-def test_only_visible_puts_are_counted() -> None:
-    shown = [
-        (versioned_key(b"a", 5), record(5, True)),
-        (versioned_key(b"b", 110), record(110, False)),
-    ]
-    total, puts = KeySum(), KeySum()
-    scan = ChangedRecords(iter(Batches(shown, [])), Batches([], []), WRITES, total)
-    while scan.take() is not None:
-        pass
-    puts.add_numbers(puts.pair_numbers(ByteStrings.of([shown[0][0]]), ByteStrings.of([b"v"])))
-    assert total.digest() == puts.digest()
-
-
 def test_unreadable_chain_is_rejected_as_a_base() -> None:
     class Damaged:
         def take(self) -> None:

@@ -47,10 +47,10 @@ maintain.merge.plan RANGE_SIZE:16384
 mvcc.check.lost_values _BATCH
 mvcc.entries.accounting _MAX_PADDED_BYTES:256 _MAX_ALIKE_VALUE
 mvcc.entries.entry_batch BATCH_LIMIT:4
-mvcc.entries.key_digest SEGMENT_KEYS:8 _LARGE_SEGMENT_KEYS:64
 mvcc.entries.sst_properties _SIZE_STEP:1024 _RECORDS_STEP:16
 mvcc.scan.changed_files MAX_HELD_BYTES:4096 _MIN_DESCRIBED_BYTES _READ_BYTES:256 _SHARED_BYTES
-mvcc.scan.changed_scan _JOINED_BYTES
+mvcc.scan.changed_overlay _JOINED_BYTES
+mvcc.scan.changed_sections SECTION_KEYS:8 _LARGE_SEGMENT_KEYS:64 _MIN_SKETCHED_KEYS
 mvcc.scan.changed_records MIN_BATCH_RECORDS
 mvcc.scan.default_cf_values _BARREN_CHUNKS _SAMPLE _LOOKUP_BYTES:256
 mvcc.scan.lock_resolution _BATCH _TAKEN _REMEMBERED
@@ -108,7 +108,7 @@ source.scan.run _SEGMENTS:4
 source.worker.key_lists _OBJECT_BYTES:256
 source.worker.main _SHARED_RANGES
 source.worker.raw_range PLAIN_FILE_SIZE:16384
-source.worker.txn_range _SEGMENTS_PER_RANGE:2 _KEPT_BYTES:256
+source.worker.txn_range _SEGMENTS_PER_RANGE:2
 source.worker.undecided_locks _BATCH
 source.worker.uploader MAX_IN_FLIGHT SMALL_BYTES
 sst.check.salvage _PLAIN_BYTES:256 _PIECE:256 _BLOCKS_AT_A_TIME
