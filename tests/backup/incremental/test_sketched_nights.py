@@ -13,6 +13,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.mvcc.entries.key_sketch import Sketch
 from bkctl.mvcc.scan import changed_files, changed_scan, changed_sections, changed_segments
 from bkctl.mvcc.scan.changed_sections import Place, SectionWriter
+from bkctl.repository.read.chain_records import ChainRecords
 from bkctl.source.worker import key_lists
 from bkctl.storage.spec import StorageSpec
 from bkctl.store.scan import merging_scan
@@ -167,7 +168,7 @@ def test_a_copy_continues_without_the_sketches(table, compared):
 
 def test_no_backup_in_an_archive_class_is_read(table, monkeypatch):
     monkeypatch.setattr(StorageSpec, "is_archive", True)
-    monkeypatch.setattr("bkctl.source.worker.txn_range.BaseReader.scan", lambda *_: pytest.fail())
+    monkeypatch.setattr(ChainRecords, "scan", lambda *_: pytest.fail("a backup was read"))
     assert [table.night(collects=each).total_kvs for each in (False, False, True)] == [20] * 3
 
 
