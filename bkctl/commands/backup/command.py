@@ -29,9 +29,7 @@ HELP = """\
 The default (--start-ts 0) is a full backup. With a later --start-ts, bkctl takes an incremental
 backup of the changes after that time, including deletes. --incremental sets --start-ts to the end
 of the newest backup of the same data in --storage. It takes a full backup if none exists, or if the
-last full backup is older than --full-every. Where GC has rewritten the store's files, bkctl
-downloads part of the earlier backups to compare them with the store. To avoid that, --pd with
---gc-ttl 25h keeps a service GC safe point from one nightly backup to the next.
+last full backup is older than --full-every.
 
 A backup is published atomically, and only if every key range succeeds and all keys are covered.
 --allow-gaps publishes it anyway and lists the uncovered keys. If one of several stores is corrupt,
