@@ -150,7 +150,7 @@ def take_backup(
 
 def _run_steps(request: BackupRequest, context: RunContext, pace: PaceNotes) -> Report:
     attempts = Attempts(context)
-    confirmer = Confirmer(request, context.is_cancelled, context.notify)
+    confirmer = Confirmer(request, context.is_cancelled, context.notify, context.listener)
     while True:  # Starts again with new snapshots. The scan retries its own ranges.
         with (
             attempts.retrying(),
@@ -378,7 +378,6 @@ def confirm(scanned: ScannedBackup, confirmer: Confirmer, context: RunContext) -
             saw_damage=setup.request.repairs or result.has_met_damage,
             scan_again=SecondScan(setup, context, report, result),
             executor=context.executor,
-            listener=context.listener,
         )
     context.executor.dismiss()
     return report

@@ -461,7 +461,8 @@ class Storage(ABC):
     def report_downloads(self, on_download: Callable[[int], None]) -> bool:
         """Have the size of each download of a reader reported, whether or not it is used.
 
-        Return False if this storage's readers fetch exactly what is read, and report nothing.
+        Earlier callbacks stay. Return False if this storage's readers fetch exactly what is read,
+        and report nothing.
         """
         del on_download
         return False

@@ -85,7 +85,7 @@ class CloudStorage(Storage):
         self._is_checked = False
         self._deletes_many = True
         self._budget = Budget()
-        self._on_download: Callable[[int], None] = lambda size: None
+        self._download_counters: list[Callable[[int], None]] = []
         # One thread at a time saves a file under one name, so each entry has one user.
         self._uploads: dict[str, UnfinishedUpload] = {}
 
@@ -170,8 +170,12 @@ class CloudStorage(Storage):
         return CloudReader(get, stored.size, stored.crc32c, tail, self._budget)
 
     def report_downloads(self, on_download: Callable[[int], None]) -> bool:
-        self._on_download = on_download
+        self._download_counters.append(on_download)
         return True
+
+    def _on_download(self, size: int) -> None:
+        for count in self._download_counters:
+            count(size)
 
     def _require(self, name: str) -> ObjectMetadata:
         stored = self.head(name)
