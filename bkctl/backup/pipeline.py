@@ -369,7 +369,7 @@ def confirm(scanned: ScannedBackup, confirmer: Confirmer, context: RunContext) -
         report = with_keyspaces(report, keyspaces, setup.base, setup.stores.ident.api_version)
         report = confirmer.confirmed(
             report,
-            tuple(result.files),
+            result,
             setup.storage,
             setup.scope.window,
             setup.scope.api_version,

@@ -4,7 +4,7 @@ The caller must know that PD has issued the timestamp, because a read raises TiK
 also know that GC has not passed it, because TiKV does not check that and answers wrongly. Corrupt
 keys and half-deleted tables can crash TiKV, so they must not be asked about.
 
-Source: TiKV's src/coprocessor/checksum.rs, and br/pkg/checksum.
+Source: TiKV's src/coprocessor/checksum.rs and src/storage/mod.rs, and br/pkg/checksum.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -24,7 +25,7 @@ from bkctl.clients.pacing import Applications, Pacing, StoreLoads, StorePace, Wo
 from bkctl.clients.refusals import RegionRefusedError
 from bkctl.clients.tikv import Services, StoreClient
 from bkctl.codec.proto.coprocessor_pb2 import ChecksumResponse, Request, Response
-from bkctl.codec.proto.kvrpcpb_pb2 import ScanRequest
+from bkctl.codec.proto.kvrpcpb_pb2 import BatchGetRequest, ScanRequest
 from bkctl.codec.proto.strict import parse
 from bkctl.errors import ClusterError, CorruptionError
 from bkctl.keys import KeyRange, KeySet
@@ -56,6 +57,9 @@ _MOST_WASTED_SECONDS = 240.0
 _POLL_SECONDS = 0.2
 # The rest of TiKV's message can quote keys.
 _FIRST_WORDS = re.compile(r"[\w ]*", re.ASCII)
+
+_Build = Callable[[KeySet], Any]
+"""Returns the request about some keys of one Region."""
 
 
 class OutOfTimeError(ClusterError):
@@ -118,9 +122,13 @@ class Checksums:
     def of(self, keys: KeySet) -> Sums:
         """Return the sums of `keys`, which must be among `ASKABLE_KEYS`."""
         assert not keys - ASKABLE_KEYS
+
+        def build(own: KeySet) -> Request:
+            return checksum_request(self._ts, own.ranges)
+
         total = Sums()
         while keys:
-            answer, answered = self._ask(self._client, KeySet(keys.ranges[:_MOST_RANGES]), 0)
+            answer, answered = self._ask(self._client, KeySet(keys.ranges[:_MOST_RANGES]), build)
             total, keys = total + answer, keys - answered
         return total
 
@@ -131,21 +139,43 @@ class Checksums:
 
         `stores` has the API version for these keys, which must be among `ASKABLE_KEYS`.
         """
-        pairs, answered = self._ask(stores, KeySet((keys,)), limit)
+
+        def build(own: KeySet) -> ScanRequest:
+            start, end = own.span.start_key, own.span.end_key
+            return ScanRequest(start_key=start, end_key=end, limit=limit, version=self._ts)
+
+        pairs, answered = self._ask(stores, KeySet((keys,)), build)
         return pairs, answered.span.end_key
+
+    def has_any(self, stores: StoreClient, keys: Sequence[bytes]) -> bool:
+        """Return whether any of the ascending `keys` has a value, which TiKV then sends in full.
+
+        Unlike a scan or a checksum, a BatchGet uses the Bloom filters, so absent keys cost little.
+        """
+
+        def build(own: KeySet) -> BatchGetRequest:
+            return BatchGetRequest(keys=[each for each in keys if each in own], version=self._ts)
+
+        pairs = []
+        while keys and not pairs:
+            pairs, answered = self._ask(
+                stores, KeySet((KeyRange(keys[0], keys[-1] + b"\0"),)), build
+            )
+            keys = keys[bisect_left(keys, answered.span.end_key) :]
+        return bool(pairs)
 
     def seconds_shunned(self) -> float:
         """Return for how long some store is still left alone."""
         return max([0.0, *(e.shunned_until - time.monotonic() for e in [*self._stores.values()])])
 
-    def _ask(self, client: StoreClient, keys: KeySet, limit: int) -> tuple[Any, KeySet]:
-        """Return the first Region's sums or, with a `limit`, its pairs; and its part of `keys`."""
+    def _ask(self, client: StoreClient, keys: KeySet, build: _Build) -> tuple[Any, KeySet]:
+        """Return the first Region's sums or pairs, and its part of `keys`."""
         self._check()
         if self._wasted_seconds > _MOST_WASTED_SECONDS:
             raise ClusterError(self._problem)
         started_at = time.monotonic()
         try:
-            found = self._ask_first_region(client, keys, limit)
+            found = self._ask_first_region(client, keys, build)
         except OutOfTimeError:
             raise
         except ClusterError as e:
@@ -160,7 +190,7 @@ class Checksums:
         return found
 
     def _ask_first_region(
-        self, client: StoreClient, keys: KeySet, limit: int
+        self, client: StoreClient, keys: KeySet, build: _Build
     ) -> tuple[Any, KeySet]:
         start = keys.ranges[0].start_key
         deadline, failing, was_locked = client.pd.region_deadline(_RETRY_SECONDS), 0, False
@@ -171,7 +201,7 @@ class Checksums:
         while True:
             region = client.region_of(start)
             own = keys.within(KeyRange(start, client.user_key(region.end_key)))
-            request = self._request(own, limit)
+            request = build(own)
             try:
                 answer = client.try_region(region, method, request, _CLIENT_SECONDS)
             except RegionRefusedError as e:
@@ -180,7 +210,8 @@ class Checksums:
                 self._back_off(client, deadline, e, failing)
                 continue
             if (lock := _lock_in(answer)) is None:
-                return (_pairs_in if limit else _sums_in)(answer, region.id), own
+                read = _sums_in if isinstance(answer, Response) else _pairs_in
+                return read(answer, region.id), own
             if self._resolves_locks:
                 resolver, asked_at = LockResolver(client, client.bypassed), time.monotonic()
                 resolver.resolve(
@@ -189,12 +220,6 @@ class Checksums:
                 deadline.extend(time.monotonic() - asked_at)
                 was_locked = True
             deadline.wait(RetryCause.BUSY, f"region {region.id} has a transaction's lock")
-
-    def _request(self, keys: KeySet, limit: int) -> Any:
-        if limit:
-            start, end = keys.span.start_key, keys.span.end_key
-            return ScanRequest(start_key=start, end_key=end, limit=limit, version=self._ts)
-        return checksum_request(self._ts, keys.ranges)
 
     def _back_off(
         self, client: StoreClient, deadline: Deadline, refusal: RegionRefusedError, store_id: int
@@ -253,7 +278,8 @@ class Checksums:
 
     def _send(self, services: Services, request: Any, timeout: float) -> Any:
         done, tikv = threading.Event(), services.tikv
-        rpc: Any = tikv.Coprocessor if isinstance(request, Request) else tikv.KvScan
+        rpc: Any = tikv.KvScan if isinstance(request, ScanRequest) else tikv.KvBatchGet
+        rpc = tikv.Coprocessor if isinstance(request, Request) else rpc
         call = rpc.future(request, timeout=timeout)
         call.add_done_callback(lambda _: done.set())
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
 
 from msgspec import Struct
 
@@ -121,6 +122,12 @@ class ClusterSnapshot:
     def scan(self, keys: KeyRange, limit: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
         """Return up to `limit` pairs of `scannable` keys of one Region, and where those end."""
         return self.checksums.scan(self._client_for(keys.start_key), keys, limit)
+
+    def has_any(self, keys: Sequence[bytes]) -> bool:
+        """Return whether any of the ascending `keys` has a value."""
+        return any(
+            self.checksums.has_any(e, list(own)) for e, own in groupby(keys, self._client_for)
+        )
 
     def changes_since(self, start_ts: int) -> PacedFinder:
         """Return a client for the totals of later commits, which shares the checksums' pace."""

@@ -2,6 +2,8 @@
 
 The order is that of a hash of their first keys, so that each night's pieces are spread over all
 tables and stores. A night continues from a cursor, which is after the last piece that was compared.
+A changed piece that does not fit into a night is compared in slices. The cursor then stays
+before it, by the number of slices that are left.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from hashlib import blake2b
 from bkctl.confirm.chain import Piece
 from bkctl.keys import KeySet
 
-_TURNS = 1 << 32
+_TURNS, _SLICES = 1 << 32, 32
 
 
 def first_cursor(end_ts: int) -> int:
@@ -39,6 +41,13 @@ def next_pieces(pieces: Iterable[Piece], cursor: int, share: float, least: int =
             return ordered[:count]
         left -= piece.weight
     return ordered
+
+
+def next_slices(piece: Piece, cursor: int, weight: float) -> tuple[float, float, int]:
+    """Return the fractions between which a piece has its next `weight`, and the cursor after it."""
+    left = min(_SLICES, distance(cursor, piece.keys) + 1)
+    later = max(0, left - max(1, int(_SLICES * weight / piece.weight)))
+    return 1 - left / _SLICES, 1 - later / _SLICES, (turn_of(piece.keys) - later) % _TURNS
 
 
 def _hash(name: bytes) -> int:

@@ -147,6 +147,7 @@ def joined(before: RunResult, after: RunResult, kept: Iterable[RangeFailure]) ->
         max(before.held_back_bytes, after.held_back_bytes),
         before.uncertain + after.uncertain,
         before.chain_reads + after.chain_reads,
+        before.compared + after.compared,
         before.no_base or after.no_base,
         before.has_met_damage or after.has_met_damage,
     )

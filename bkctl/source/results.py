@@ -94,6 +94,7 @@ class RunResult(Struct):
     - `newest_ts`: the newest commit timestamp seen.
     - `held_back_bytes`: the peak size of the files that TiKV had deleted, but that were kept open.
     - `chain_reads`: the reason for each segment that was compared with the base backups.
+    - `compared`: the ranges of user keys that have such a segment.
     - `no_base`: the storage error for which a range could not be compared with them, or "".
     - `has_met_damage`: whether a range was corrupt in one replica, and was then read from another.
     """
@@ -115,5 +116,6 @@ class RunResult(Struct):
     held_back_bytes: int = 0
     uncertain: list[UncoveredKeys] = field(default_factory=list)
     chain_reads: list[ChainRead] = field(default_factory=list)
+    compared: list[KeyRange] = field(default_factory=list)
     no_base: str = ""
     has_met_damage: bool = False

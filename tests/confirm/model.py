@@ -55,7 +55,7 @@ class World:
     - `corrupt`: the pieces whose new files are invalid. `busy`: those that TiKV refuses.
     - `heals`: whether a second scan is right.
     - `has_totals`: whether TiKV gives the totals of the changes, which are then all equal.
-    - `rewritten`: the pieces in which GC may have removed a delete.
+    - `compared`: the pieces that the scan has compared with the chain.
     """
 
     def __init__(self, monkeypatch, terabytes, stores=3, count=600):
@@ -64,7 +64,7 @@ class World:
         self.corrupt, self.busy = set(), set()
         self.is_hidden = self.is_importing = self.has_gc_passed = self.is_cancelled = False
         self.heals, self.nights, self.base, self.on_checksum = True, 0, None, lambda piece: None
-        self.has_totals, self.rewritten, self.check_gc = False, set(), lambda: None
+        self.has_totals, self.compared, self.check_gc = False, set(), lambda: None
         monkeypatch.setattr(run, "ChangeQuery", lambda *_: self._query())
         monkeypatch.setattr(run, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr(run, "is_importing", lambda pd: self.is_importing)
@@ -78,7 +78,6 @@ class World:
         self.base = None if is_full else self.base
         threads = nullcontext(SimpleNamespace(submit=submit))
         pd = SimpleNamespace(threads=lambda *_: threads, ending_if=lambda _: nullcontext())
-        pd.gc_safe_point = lambda: 0
         unused = dict.fromkeys(("keyspaces", "window", "tables", "read_limit", "resolves_locks"))
         access = ClusterAccess(
             cluster_id=1,
@@ -99,7 +98,7 @@ class World:
             scan_seconds=scan_seconds,
             early={key(n): (keys_of(n), self.true_sums()) for n in early},
             totals=SimpleNamespace(compare=lambda keys, *_: (keys, NO_KEYS)),
-            rewritten=lambda: KeySet.of(keys_of(n).span for n in self.rewritten),
+            compared=KeySet.of(keys_of(n).span for n in self.compared),
             is_archive=is_archive,
             was_importing=False,
             scan_again=lambda keys: self._scan_again(keys) or (draft, keys),
@@ -209,6 +208,9 @@ class Chain:
     def layers(self, keys):
         files = [self._file(n) for n in self._numbers(keys) if self.lost[n] < ROWS]
         return (SimpleNamespace(name="old", files=files),)
+
+    def cut(self, piece, start, stop):
+        return Piece(), piece, Piece()
 
     def keys_in(self, backup, file, places):
         return [key(int(file.name), int(each * ROWS)) for each in places]

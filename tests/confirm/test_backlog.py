@@ -28,17 +28,18 @@ def compare(self, keys, pieces, usual=run._Run._compare_checksums):
     return usual(self, keys, pieces)
 run._Run._compare_checksums = compare
 """
-NO_ROTATION = "run._UNCHANGED_SHARE = run._LEAST_BYTES = 0"
+NO_ROTATION = "run._UNCHANGED_SHARE = run._CHANGED_SHARE = run._LEAST_BYTES = 0"
 
 
 @pytest.fixture
 def world(monkeypatch):
-    """A chain of 600 pieces, of which a night can read about 230, after GC has passed its base."""
+    """A chain of 600 pieces, of which a night can read about 230."""
     monkeypatch.setattr("bkctl.confirm.sample.PLACES", 0)
-    monkeypatch.setattr(run._Run, "_may_be_collected", lambda _: True)
+    monkeypatch.setattr(run, "_CHANGED_SHARE", 0)
+    monkeypatch.setattr(run, "_LEAST_BYTES", 0)
     world = World(monkeypatch, 1)
     world.back_up()
-    world.has_totals, world.changed, world.rewritten = True, set(range(world.count)), set()
+    world.has_totals, world.changed, world.compared = True, set(range(world.count)), set()
     return world
 
 
@@ -56,39 +57,39 @@ def test_the_limit_leaves_time_before_the_next_run(interval, scan, limit):
 
 
 def test_a_fast_scan_has_all_its_changes_confirmed(world):
-    world.rewritten = set(range(0, 600, 3))
+    world.compared = set(range(0, 600, 3))
     found = world.back_up(scan_seconds=1)
-    assert set(world.asked) == world.rewritten
+    assert set(world.asked) == world.compared
     assert (found.changes_share, found.sample_failure, found.has_backlog) == (1, "", False)
 
 
 def test_the_next_night_starts_with_what_is_left_and_finds_its_fault(world):
-    world.rewritten = set(range(300))
+    world.compared = set(range(300))
     found = world.back_up()
-    left = world.rewritten - set(world.asked[:-1])  # No time was left to read the last one.
+    left = world.compared - set(world.asked[:-1])  # No time was left to read the last one.
     assert (in_backlog(found), "time limit" in found.sample_failure) == (left, True)
-    world.rewritten, world.missing = set(range(400, 450)), {(min(left), 7)}
-    world.changed = left | world.rewritten
+    world.compared, world.missing = set(range(400, 450)), {(min(left), 7)}
+    world.changed = left | world.compared
     found = world.back_up()
     assert set(world.asked[: len(left)]) == left
     assert (found.repaired, found.doubts_bases, found.has_backlog) == (1, True, False)
 
 
 def test_a_backlog_that_never_ends_gives_each_piece_its_turn(world):
-    world.rewritten, seen = set(range(600)), set()
+    world.compared, seen = set(range(600)), set()
     for _ in range(6):
         found = world.back_up()
         assert (found.has_backlog, found.seconds < 3 * HOUR + 60) == (True, True)
         seen.update(world.asked)
-    assert seen == world.rewritten
+    assert seen == world.compared
 
 
 def test_a_night_without_a_comparison_is_made_up_for_beside_new_changes(world):
-    world.rewritten, seen = set(range(0, 600, 6)), set()
+    world.compared, seen = set(range(0, 600, 6)), set()
     world.base.backlog = KeySet((KeyRange(b"", b""),)).ranges
     for _ in range(5):
         found = world.back_up()
-        assert world.rewritten <= set(world.asked)
+        assert world.compared <= set(world.asked)
         seen.update(world.asked)
     assert (len(seen), found.has_backlog, found.sample_failure) == (600, False, "")
 
@@ -118,14 +119,14 @@ def test_without_a_service_safe_point_only_unfinished_changes_warn(world):
         if world.now > 480:
             raise OutOfTimeError("no service safe point")
 
-    world.check_gc, world.changed, world.rewritten = check_gc, set(range(20)), {1}
+    world.check_gc, world.changed, world.compared = check_gc, set(range(20)), {1}
     assert world.back_up().sample_failure == ""
-    world.rewritten = world.changed
+    world.compared = world.changed
     assert world.back_up().sample_failure == "no service safe point"
 
 
 def test_an_archive_s_unreadable_pieces_are_no_backlog(world):
-    world.rewritten = {1}
+    world.compared = {1}
     found = world.back_up(is_archive=True)
     assert (found.has_backlog, found.sample_failure) == (False, "")
 
@@ -147,14 +148,14 @@ def test_the_checksums_continue_after_an_outage_but_end_if_it_stays(world, monke
         return 0
 
     monkeypatch.setattr(model.Tikv, "seconds_shunned", wait)
-    world.rewritten, world.busy = set(range(220)), set(range(600))
+    world.compared, world.busy = set(range(220)), set(range(600))
     found = world.back_up()
     assert found.sample_failure == ("" if is_over else "the store is busy")
-    assert in_backlog(found) == (set() if is_over else world.rewritten)
+    assert in_backlog(found) == (set() if is_over else world.compared)
 
 
 def test_a_signal_leaves_the_rest_as_a_backlog(world):
-    world.rewritten = set(range(100))
+    world.compared = set(range(100))
     world.on_checksum = lambda _: setattr(world, "is_cancelled", len(world.asked) > 10)
     found = world.back_up()
     assert (len(in_backlog(found)), "interrupted" in found.sample_failure) == (90, True)
@@ -162,8 +163,8 @@ def test_a_signal_leaves_the_rest_as_a_backlog(world):
 
 @pytest.mark.parametrize("answers", [2, 20])
 def test_a_signal_does_not_hide_a_difference(world, answers):
-    world.rewritten = set(range(100))
-    world.missing = {(n, 7) for n in world.rewritten}
+    world.compared = set(range(100))
+    world.missing = {(n, 7) for n in world.compared}
     world.on_checksum = lambda _: setattr(world, "is_cancelled", len(world.asked) >= answers)
     found = world.back_up()
     assert (bool(found.difference), found.doubts_bases, found.repaired) == (True, True, 0)
@@ -202,10 +203,11 @@ def status_warns(shop):
 @pytest.mark.thorough
 @pytest.mark.parametrize("options", [(), KEY], ids=["plaintext", "encrypted"])
 def test_a_backlog_warns_and_outlasts_an_unconfirmed_night_and_a_merge(shop, options):
+    before = shop.cluster.now()
     night(shop, *options)
-    shop.put(ROW, b"new")
+    shop.cluster.commit(ROW, before, before, b"ingested")
     shop.collect_garbage()
-    found, said = night(shop, "--warnings-only", *options, patch=NO_TIME)
+    found, said = night(shop, "--warnings-only", *options, patch=NO_TIME + NO_ROTATION)
     assert ("time limit" in said, found["has_backlog"]) == (True, True)
     night(shop, "--confirm", "none", *options)
     assert shop.run("merge", "--jobs", 1, *options).code == 0

@@ -33,6 +33,7 @@ from bkctl.confirm import cluster, run, sample
 cluster._CORE_SHARE = sample.PLACES = register.CLOCK_SKEW_MS = run_round.CLOCK_SKEW_MS = 0
 """
 NO_RETRY = "changed_ranges._PACED_RETRY_SECONDS = 0\n"
+NO_ROTATION = "run._UNCHANGED_SHARE = run._CHANGED_SHARE = run._LEAST_BYTES = 0\n"
 ROW = row_key(102, number(1000))
 KEY = "--crypter.method", "aes128-ctr", "--crypter.key", "ab" * 16
 
@@ -207,7 +208,7 @@ def test_a_dropped_table_s_changes_need_no_checksum_of_its_neighbor(tmp_path, is
         shop.drop_table("test", "orders")
         bug = plant_in_one_change(ROW, tmp_path / "bug") if is_wrong else {}
         cluster.state.checksum_requests.clear()
-        script = f"{WITHOUT_SAMPLE}run._UNCHANGED_SHARE = run._LEAST_BYTES = 0\nmain()"
+        script = f"{WITHOUT_SAMPLE}{NO_ROTATION}main()"
         words = sys.executable, "-c", script, *map(str, shop.backup_words())
         done = subprocess.run(words, env=os.environ | bug, capture_output=True, timeout=60)
         found = json.loads(done.stdout)["confirmation"]
@@ -220,7 +221,7 @@ def test_the_user_sees_the_share_and_tikv_gets_no_keys_between_the_tables(shop, 
     assert night(shop)[0]["confirmation"]["changes_share"] is None
     shop.change()
     words = [each for each in shop.backup_words() if each != "--json"]
-    assert "confirmed 100% of the changes and " in beside(*words).stdout
+    assert "confirmed 100% of the commits and " in beside(*words).stdout
     confirmed = shop.run("status").document["chains"][0]["confirmed"]
     assert [each["changes_share"] for each in confirmed] == [None, 1]
     shown = beside("status", "--storage", shop.repository).stdout
@@ -248,7 +249,7 @@ changes.ChangeQuery._note, early.EarlyTotals.stop = note, stop
 """
     night(shop)
     shop.change()
-    assert_confirmed(*night(shop, patch=patch))
+    assert_confirmed(*night(shop, patch=patch + NO_ROTATION))
     asked = {id(each): each.sub_ranges for each in requests}.values()
     assert sum(e.start_key <= ROW < e.end_key for each in asked for e in each) == 1
     assert not has_checksum(shop, ROW)
@@ -273,7 +274,7 @@ def test_without_totals_checksums_confirm_a_healthy_night(tmp_path, requests, ve
 
 @pytest.mark.thorough
 def test_failed_totals_warn_if_no_time_is_left_for_checksums(shop):
-    patch = f"""{WITHOUT_SAMPLE}{NO_RETRY}
+    patch = f"""{WITHOUT_SAMPLE}{NO_RETRY}{NO_ROTATION}
 run._Run._compare_sample = lambda self, *_, **__: setattr(self, "_deadline", 0)
 """
     night(shop)
@@ -284,7 +285,7 @@ run._Run._compare_sample = lambda self, *_, **__: setattr(self, "_deadline", 0)
 
 
 @pytest.mark.thorough
-def test_the_chain_is_downloaded_only_where_gc_may_have_hidden_a_delete(shop):
+def test_gc_causes_no_download_of_the_chain(shop):
     patch = "from bkctl.__main__ import main"
     for handle in range(1000, 3000):
         shop.put(row_key(102, number(handle)), shop.rng.randbytes(6000 if handle % 4 else 250))
@@ -304,11 +305,11 @@ def test_the_chain_is_downloaded_only_where_gc_may_have_hidden_a_delete(shop):
     assert is_cheap()
     shop.change()
     shop.collect_garbage()
-    assert (is_cheap(), has_checksum(shop, ROW)) == (False, True)
+    assert is_cheap()
 
 
 @pytest.mark.thorough
-def test_rewritten_keys_leave_time_for_the_rotation(shop):
+def test_compared_keys_leave_time_for_the_rotation(shop):
     patch = f"""{WITHOUT_SAMPLE}
 import time, types
 skipped = 0
@@ -319,9 +320,11 @@ def take_all_time(self, keys, pieces, usual=run._Run._compare_checksums):
         skipped += self._deadline - run.time.monotonic() + 1
     return usual(self, keys, pieces)
 run._Run._compare_checksums = take_all_time
+run._CHANGED_SECONDS = -1
 """
+    before = shop.cluster.now()
     night(shop)
-    shop.put(ROW, b"new")
+    shop.cluster.commit(ROW, before, before, b"ingested")
     shop.collect_garbage()
     report, said = night(shop, patch=patch)
     assert (report["confirmation"]["has_backlog"], "time limit" in said) == (True, True)
@@ -393,6 +396,6 @@ main()
 """
     assert "the disk is full" in beside(*shop.backup_words(*options), script=patch).stderr
     shop.put(ROW, b"after it")
-    report, said = night(shop, "--resume", *options)
+    report, said = night(shop, "--resume", *options, patch=WITHOUT_SAMPLE + NO_ROTATION)
     assert_confirmed(report, said)
     assert (report["resumed"] > 0, has_checksum(shop, ROW)) == (True, False)

@@ -46,8 +46,19 @@ def test_a_night_compares_a_sixth_of_the_unchanged_pieces(small):
     small.changed, small.has_totals, seen = set(range(6)), True, []
     for _ in range(6):
         assert small.back_up().not_compared == 0
-        seen += small.asked
+        seen += set(small.asked) - small.changed
     assert sorted(seen) == list(range(6, 30))
+
+
+def test_the_changed_pieces_have_their_turn_within_32_nights(monkeypatch):
+    monkeypatch.setattr("bkctl.confirm.sample.PLACES", 0)
+    world, seen = World(monkeypatch, 0.001, count=64), []
+    world.back_up()
+    world.changed, world.has_totals = set(range(64)), True
+    for _ in range(32):
+        assert (world.back_up().sample_failure, len(world.asked)) == ("", 2)
+        seen += world.asked
+    assert sorted(seen) == list(range(64))
 
 
 @pytest.mark.parametrize("fault", ["wrong", "missing"])
@@ -138,7 +149,7 @@ def test_a_requested_share_has_no_time_limit(large, monkeypatch, is_full):
     large.back_up()
     monkeypatch.setattr(run, "time_limit", lambda *_: 0)
     monkeypatch.setattr(run._Run, "_start_with_backlog", lambda *_: NO_KEYS)
-    monkeypatch.setattr(run._Run, "_compare_unproven", lambda *_: None)
+    monkeypatch.setattr(run._Run, "_prove", lambda *_: [])
     large.changed, large.has_totals = set(range(100)), True
     found = large.back_up(is_full=is_full, share=0.5)
     assert (len(large.asked), large.said) == (300, [])

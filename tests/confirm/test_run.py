@@ -219,8 +219,8 @@ import signal
 # The fork server may have been started with the signal blocked or ignored.
 signal.pthread_sigmask(signal.SIG_SETMASK, ())
 signal.signal(signal.SIGTERM, signal.SIG_DFL)
-usual = run._Run._compare_unproven
-run._Run._compare_unproven = lambda *args: signal.raise_signal(signal.SIGTERM) or usual(*args)
+usual = run._Run._prove
+run._Run._prove = lambda *args: signal.raise_signal(signal.SIGTERM) or usual(*args)
 """
     assert "interrupted" in night(shop, patch=patch)[0]["reason"]
     assert shop.is_saved()

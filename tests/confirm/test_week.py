@@ -24,7 +24,7 @@ def test_a_healthy_week_is_silent_and_the_nights_continue_each_other(
         assert (found.changes_share if night else found.share, found.has_backlog) == (1, False)
         assert found.sampled_pairs in (range(150, 300) if night else range(2000, 4000))
         assert len(world.changed.intersection(world.scanned)) >= (12 if night else 60)
-        seen += world.asked if night else ()
+        seen += (each for each in world.asked if night and each not in world.changed)
     # No piece has its second turn before all others have had their first.
     first_round = seen[: world.count - len(world.changed)]
     assert len(set(first_round)) == len(first_round) > 400

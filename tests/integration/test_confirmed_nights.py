@@ -17,7 +17,7 @@ from tests.integration.faults import move_leaders
 from tests.integration.hosts import hosts_of
 from tests.integration.maintenance import advance_safe_point, collect_garbage, compact
 from tests.integration.tools import assert_checksums, run_bkctl
-from tests.support.planted_bugs import plant_in_one_change
+from tests.support.planted_bugs import plant_in_one_change, plant_surplus_delete
 from tests.tidb.made import number, row_key
 
 pytestmark = pytest.mark.cluster
@@ -27,8 +27,11 @@ NIGHTS = int(os.environ.get("BKCTL_CLUSTER_NIGHTS", "20"))
 ROWS, BATCH = 20_000, 10_000
 # Regions of 2 MB would make a large night take hours.
 REGIONS = 'coprocessor.region-split-size = "24MB"\ncoprocessor.region-max-size = "36MB"'
-# The sample could find the fault by chance.
-WITHOUT_SAMPLE = "from bkctl.confirm import sample\nsample.PLACES = 0"
+# The sample and the rotation could find the fault by chance.
+WITHOUT_CHANCE = """
+from bkctl.confirm import run, sample
+sample.PLACES = run._UNCHANGED_SHARE = run._CHANGED_SHARE = run._LEAST_BYTES = 0
+"""
 
 
 @pytest.fixture
@@ -80,7 +83,7 @@ def test_one_wrong_change_is_found_that_night(cluster, tmp_path, monkeypatch):
         compact(cluster)
         back_up(cluster, base)
         for first in range(0, CHANGES, BATCH):
-            where = f"WHERE id >= {first} AND id < {first + BATCH}"
+            where = f"WHERE id >= {first} AND id < {first + BATCH} AND id != {middle + 3}"
             sql.run(f"UPDATE shop.orders SET n = n + 1 {where}")
         # The only delete, so that after GC its absence leaves all totals equal.
         sql.run("DELETE FROM shop.orders WHERE id = %s", middle + 1)
@@ -101,25 +104,36 @@ def test_one_wrong_change_is_found_that_night(cluster, tmp_path, monkeypatch):
         if stage == "collected":
             collect_garbage(cluster)
             cluster.wait_for("GC of the delete", is_delete_collected)
-        for offset, fault in enumerate(("put", "delete", "value", "none")):
+        for offset, fault in enumerate(("put", "delete", "value", "surplus", "none")):
             # Each attempt continues the same full backup.
             repository = shutil.copytree(base, tmp_path / "repo")
             with monkeypatch.context() as patched:
                 if fault != "none":
                     key, folder = row_key(table_id, number(middle + offset)), tmp_path / fault
-                    bug = plant_in_one_change(key, folder, alters=fault == "value")
+                    if fault == "surplus":
+                        bug = plant_surplus_delete(
+                            key, row_key(table_id, number(middle + 2)), folder
+                        )
+                    else:
+                        bug = plant_in_one_change(key, folder, alters=fault == "value")
                     patched.setenv("PYTHONPATH", bug["PYTHONPATH"])
-                report, said = back_up(cluster, repository, patch=WITHOUT_SAMPLE, exit_code=None)
+                # No leader knows of this delete any more, so only a checksum shows its absence.
+                share = ("--confirm", "all") * ((stage, fault) == ("collected", "delete"))
+                source = *cluster.db_options, *share
+                report, said = back_up(
+                    cluster, repository, *source, patch=WITHOUT_CHANCE, exit_code=None
+                )
             found = report["confirmation"]
             print(f"FIGURES {stage}, fault {fault}: {report['total_kvs']} keys; {found}")
             assert report["base"]
             if fault == "none":
                 assert_confirmed(report, said)
+                assert stage == "collected" or not found["added_deletes"]
             else:
                 assert found["repaired"] == 1
                 assert "differed from TiKV's checksums or rows in shop.orders" in said
             # A slow machine may have no time to examine the other keys, which leaves a finding.
-            if fault in ("delete", "none") and not found["difference"]:
+            if fault in ("delete", "surplus", "none") and not found["difference"]:
                 assert_exact(cluster, repository, report)
             shutil.rmtree(repository)
 

@@ -14,7 +14,7 @@ import pytest
 
 from bkctl.errors import StorageError
 from bkctl.storage.base import AlreadyExistsError, ChangedError, NotFoundError, Storage
-from bkctl.storage.metrics import Metrics
+from bkctl.storage.metrics import Metrics, MetricsStorage
 from bkctl.storage.url import open_storage, parse_storage
 from tests.storage.clouds import CLOUDS, Endpoints, url_of
 from tests.storage.hierarchical import AzureFolders, GoogleFolders
@@ -312,3 +312,12 @@ def test_a_storage_may_be_closed_twice(storage: Storage) -> None:
     storage.write("x", b"")
     storage.close()
     storage.close()
+
+
+def test_each_counter_sees_every_download(storage: Storage) -> None:
+    counters = Metrics(), Metrics()
+    both = MetricsStorage(MetricsStorage(storage, counters[0]), counters[1])
+    storage.write("file", bytes(1000))
+    with both.open("file") as reader:
+        reader.read_at(0, 1000)
+    assert [sum(e.bytes_received for e in each.snapshot()) for each in counters] == [1000] * 2

@@ -197,6 +197,42 @@ def plant_in_one_change(key: bytes, folder: Path, *, alters: bool = False) -> di
     return _with_source(path, path.read_text() + bug, folder)
 
 
+_SURPLUS_DELETE = """
+def begin(self, task, saver, brange, *rest, usual=BackupWriter.__init__):
+    usual(self, task, saver, brange, *rest)
+    self.old_ts = 0 if brange.takes_all else task.start_ts
+
+def write(self, entries, long_values, usual=BackupWriter.write):
+    from bkctl.codec.varint import encode_uvarint
+    from bkctl.mvcc.format.keys import encode_ts
+    keys = [each[:-TS_SIZE] for each in entries.keys.tolist()]
+    if not self.old_ts or {changed!r} not in keys:
+        return usual(self, entries, long_values)
+    at = keys.index({changed!r}) + 1
+    long = int(entries.is_long[:at].sum())
+    usual(self, entries.slice(0, at), long_values.slice(0, long))
+    record = {victim!r} + encode_ts(self.old_ts), b"D" + encode_uvarint(self.old_ts)
+    self._write._times.check = lambda keys: True
+    self._write.write(*(ByteStrings.of([each]) for each in record))
+    del self._write._times.check
+    self._write.accounting.add_pairs(ByteStrings.of([{raw!r}]), ByteStrings.of([b""]))
+    if at < len(keys):
+        usual(self, entries.slice(at, len(keys)), long_values.slice(long, len(long_values)))
+
+BackupWriter.__init__, BackupWriter.write = begin, write
+"""
+
+
+def plant_surplus_delete(key: bytes, changed: bytes, folder: Path) -> dict[str, str]:
+    """Like `plant_in_one_change`, with a bug that deletes `key` as if GC had removed it.
+
+    The night must have `changed` the key before it.
+    """
+    path = Path(bkctl.__file__).parent / "source/worker/sst_pair_writer.py"
+    bug = _SURPLUS_DELETE.format(victim=b"z" + encode(key), changed=b"z" + encode(changed), raw=key)
+    return _with_source(path, path.read_text() + bug, folder)
+
+
 def _with_source(path: Path, source: str, folder: Path) -> dict[str, str]:
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "sitecustomize.py").write_text(_HOOK.format(source=source, path=str(path)))

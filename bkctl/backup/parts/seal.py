@@ -533,7 +533,7 @@ class _Sealing:
         if confirmer is not None:
             report = confirmer.confirmed(
                 report,
-                files,
+                gathered.result,
                 folder.storage,
                 scope.window,
                 scope.api_version,

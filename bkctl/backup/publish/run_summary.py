@@ -46,6 +46,8 @@ def add_finished(result: RunResult, records: Iterable[FinishedRange]) -> None:
         result.newest_ts = max(result.newest_ts, record.newest_ts)
         if record.is_in_full:
             result.in_full.append(keys)
+        if record.is_compared:
+            result.compared.append(keys)
         if record.content:
             result.contents.append(ContentDigest(keys, record.content))
         if record.is_unchanged:

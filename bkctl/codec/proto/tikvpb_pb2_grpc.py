@@ -45,6 +45,11 @@ class TikvStub:
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanRequest.SerializeToString,
                 response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanResponse.FromString,
                 _registered_method=True)
+        self.KvBatchGet = channel.unary_unary(
+                '/tikvpb.Tikv/KvBatchGet',
+                request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.BatchGetRequest.SerializeToString,
+                response_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.BatchGetResponse.FromString,
+                _registered_method=True)
         self.KvScanLock = channel.unary_unary(
                 '/tikvpb.Tikv/KvScanLock',
                 request_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanLockRequest.SerializeToString,
@@ -132,6 +137,12 @@ class TikvServicer:
         raise NotImplementedError('Method not implemented!')
 
     def KvScan(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KvBatchGet(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -239,6 +250,11 @@ def add_TikvServicer_to_server(servicer, server):
                     servicer.KvScan,
                     request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanRequest.FromString,
                     response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanResponse.SerializeToString,
+            ),
+            'KvBatchGet': grpc.unary_unary_rpc_method_handler(
+                    servicer.KvBatchGet,
+                    request_deserializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.BatchGetRequest.FromString,
+                    response_serializer=bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.BatchGetResponse.SerializeToString,
             ),
             'KvScanLock': grpc.unary_unary_rpc_method_handler(
                     servicer.KvScanLock,
@@ -370,6 +386,33 @@ class Tikv:
             '/tikvpb.Tikv/KvScan',
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanRequest.SerializeToString,
             bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.ScanResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KvBatchGet(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/tikvpb.Tikv/KvBatchGet',
+            bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.BatchGetRequest.SerializeToString,
+            bkctl_dot_codec_dot_proto_dot_kvrpcpb__pb2.BatchGetResponse.FromString,
             options,
             channel_credentials,
             insecure,

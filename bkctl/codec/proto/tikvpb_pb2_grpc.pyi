@@ -17,6 +17,7 @@ class TikvStub:
     def __init__(self, channel: _grpc.Channel) -> None: ...
     KvGet: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.GetRequest, _kvrpcpb_pb2.GetResponse]
     KvScan: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ScanRequest, _kvrpcpb_pb2.ScanResponse]
+    KvBatchGet: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.BatchGetRequest, _kvrpcpb_pb2.BatchGetResponse]
     KvScanLock: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.ScanLockRequest, _kvrpcpb_pb2.ScanLockResponse]
     KvCheckTxnStatus: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.CheckTxnStatusRequest, _kvrpcpb_pb2.CheckTxnStatusResponse]
     KvTxnHeartBeat: _grpc.UnaryUnaryMultiCallable[_kvrpcpb_pb2.TxnHeartBeatRequest, _kvrpcpb_pb2.TxnHeartBeatResponse]
@@ -47,6 +48,13 @@ class TikvServicer(metaclass=_abc_1.ABCMeta):
         request: _kvrpcpb_pb2.ScanRequest,
         context: _grpc.ServicerContext,
     ) -> _kvrpcpb_pb2.ScanResponse: ...
+
+    @_abc_1.abstractmethod
+    def KvBatchGet(
+        self,
+        request: _kvrpcpb_pb2.BatchGetRequest,
+        context: _grpc.ServicerContext,
+    ) -> _kvrpcpb_pb2.BatchGetResponse: ...
 
     @_abc_1.abstractmethod
     def KvScanLock(

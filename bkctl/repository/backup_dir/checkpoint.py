@@ -7,7 +7,7 @@
                                 "cipher_iv", "content"}],
                      "decided_locks": [{"key", "primary", "start_ts", "commit_ts"}],
                      "as_of": [counts], "unchanged": true, "content", "takes_all": true,
-                     "newest_ts"}]}
+                     "newest_ts", "compared": true}]}
 
 A record is written after the files of its ranges are saved, so a range is finished once its record
 exists. Small ranges share a record. Keys, hashes and IVs are hexadecimal. Records are removed when
@@ -63,6 +63,7 @@ class FinishedRange(Struct, frozen=True, omit_defaults=True):
     - `start_key`, `end_key`: the range, as raw user keys with an exclusive end.
     - `takes_all`: the range does not depend on the base backup, even if it has no files.
     - `newest_ts`: the newest commit timestamp that the run had seen; 0 if none or unknown.
+    - `is_compared`: a part of the range was compared with the base backups, key by key.
     - `record`: the checkpoint file that the range was read from. This field is not stored.
     """
 
@@ -78,6 +79,7 @@ class FinishedRange(Struct, frozen=True, omit_defaults=True):
     takes_all: bool = False
     newest_ts: Count = 0
     record: CheckpointRecord | None = None
+    is_compared: bool = field(default=False, name="compared")
 
     @property
     def is_in_full(self) -> bool:

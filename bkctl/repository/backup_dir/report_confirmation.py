@@ -19,6 +19,9 @@ class Confirmation(Struct, frozen=True):
 
     - `share`: the part of the chain's data that TiKV has confirmed, from 0 to 1.
     - `changes_share`: the same for an incremental backup's changes; None if it is not recorded.
+      A delete that the backup lacks, and that GC has removed from TiKV, does not lower it.
+    - `added_deletes`: the number of deletes that bkctl has added for keys that GC has removed,
+      and that TiKV has confirmed by looking those keys up.
     - `not_compared`, `reason`: the part of the chain's data that was due but could not be compared,
       and why. It does not overlap `share`.
     - `difference`: describes the wrong data that the backup has, or is empty.
@@ -53,6 +56,7 @@ class Confirmation(Struct, frozen=True):
     changes_share: _Share | None = None
     has_backlog: bool | None = None
     backlog: tuple[KeyRange, ...] = ()
+    added_deletes: Count = 0
 
     def to_json_dict(self) -> dict[str, object]:
         """Return the `confirmation` object of report.json, whose `postponed` is always empty."""

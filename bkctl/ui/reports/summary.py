@@ -42,7 +42,9 @@ def print_figures(page: Page, report: Report) -> None:
         of = "the chain" if report.start_ts else "the backup"
         shares = f"{format_share(found.share)} of {of}"
         if found.changes_share is not None:
-            shares = f"{format_share(found.changes_share)} of the changes and {shares}"
+            count = found.added_deletes
+            added = f", {format_count(count, 'added delete')}" if count else ""
+            shares = f"{format_share(found.changes_share)} of the commits{added} and {shares}"
         facts = (
             f"confirmed {shares} in {format_duration(found.seconds)}",
             f"sampled {format_count(found.sampled_pairs, 'pair')}" if found.sampled_pairs else "",

@@ -138,6 +138,33 @@ class TikvService(TikvServicer):
 
         return self._calls.answer("KvScan", request.context.region_id, context, work, refuse)
 
+    def KvBatchGet(
+        self, request: kvrpcpb_pb2.BatchGetRequest, context: grpc.ServicerContext
+    ) -> kvrpcpb_pb2.BatchGetResponse:
+        """Answer with a pair for each key that has a value, is locked, or is in another Region."""
+
+        def work(_drawn: frozenset[Fault]) -> kvrpcpb_pb2.BatchGetResponse:
+            versions, pairs = (self._state.api_version, request.context.api_version), []
+            for key in request.keys:
+                if problem := problem_with(*versions, "batch_get", key, key + b"\0", is_raw=False):
+                    failed = _failed(problem)
+                    return kvrpcpb_pb2.BatchGetResponse(pairs=[failed], error=failed.error)
+            region = self._state.region_for(self._store, request.context)
+            read = Read(request.version, frozenset(request.context.resolved_locks))
+            for key in request.keys:
+                start, end = self._state.bound(key), self._state.bound(key + b"\0")
+                if _beyond(region, start, end):
+                    pairs.append(_failed(f"key {key.hex()} is not in region {region.id}"))
+                else:
+                    found = rows(self._state.current_data(region), start, end, read)
+                    pairs += (_pair(row, False) for row in found)
+            return kvrpcpb_pb2.BatchGetResponse(pairs=pairs)
+
+        def refuse(error: errorpb_pb2.Error) -> kvrpcpb_pb2.BatchGetResponse:
+            return kvrpcpb_pb2.BatchGetResponse(region_error=error)
+
+        return self._calls.answer("KvBatchGet", request.context.region_id, context, work, refuse)
+
     def Coprocessor(
         self, request: coprocessor_pb2.Request, context: grpc.ServicerContext
     ) -> coprocessor_pb2.Response:
