@@ -135,8 +135,12 @@ class Sample:
         *,
         is_incremental: bool,
         is_brief: bool = False,
+        seeks_gaps: bool = True,
     ) -> None:
-        """Compare runs at random places in the `pieces` of `keys`, and validate a few new files."""
+        """Compare runs at random places in the `pieces` of `keys`, and validate a few new files.
+
+        A sample that `seeks_gaps` also starts runs at Regions, whose data the files may lack.
+        """
         places, most_bytes = Places(self._chain, pieces, rng), _MOST_BYTES
         if is_brief:
             self._threads = _BRIEF_THREADS
@@ -148,7 +152,8 @@ class Sample:
         count = count // 2 if changed else count
         anywhere = places.in_files(count)
         # Each place is a key, and whether it is among the changes.
-        found = [(key, False) for key in places.at_starts(self._regions(keys, pieces[0]), count)]
+        regions = self._regions(keys, pieces[0]) if seeks_gaps else ()
+        found = [(key, False) for key in places.at_starts(regions, count)]
         wanted = Counter({False: len(found)})
         tasks = []
         for is_changed, files in enumerate((anywhere, changed)):

@@ -41,6 +41,13 @@ def test_a_full_backup_asks_only_about_what_it_has_not_asked_early(small):
     assert (found.share, found.not_compared, found.reason, found.repaired) == (1, 0, "", 0)
 
 
+def test_a_small_full_backup_leaves_its_gaps_to_the_checksums(small, monkeypatch):
+    monkeypatch.delattr(model.Tikv, "regions")
+    small.missing = {(5, row) for row in range(ROWS)}
+    found = small.back_up()
+    assert (found.repaired, small.rescanned, found.sampled_pairs > 1000) == (1, {5}, True)
+
+
 def test_a_night_compares_a_sixth_of_the_unchanged_pieces(small):
     small.back_up()
     small.changed, small.has_totals, seen = set(range(6)), True, []

@@ -127,6 +127,8 @@ read_workers.WorkerReads.poll = poll
         topology = "--topology", hosts.cluster_dir / "meta.yaml", "--ssh-accept-new"
         done = beside(*words, *topology, env=env, script=f"{QUICK}{TRACED}{patch}main()")
     assert done.returncode == 0, done.stderr
-    assert_confirmed(json.loads(done.stdout)["confirmation"], done.stderr)
+    report = json.loads(done.stdout)
+    assert_confirmed(report["confirmation"], done.stderr)
+    assert report["repository_bytes_read"] > report["confirmation"]["bytes_read"] > 0
     executor = "TopologyExecutor" if host == "healthy" else "LocalExecutor"
     assert places(done.stderr) == {executor}

@@ -19,5 +19,6 @@ def night(shop, *options, code=0, patch=""):
     shop.cluster.state.checksum_requests.clear()
     done = beside(*shop.backup_words(*options), script=f"{QUICK}{patch}\nmain()")
     report = json.loads(done.stdout)
-    assert (done.returncode, report["status"]) == (code, "ok"), done.stderr
+    status = "failed" if code == 5 else "ok"
+    assert (done.returncode, report["status"]) == (code, status), done.stderr
     return report.get("confirmation"), done.stderr
