@@ -5,7 +5,7 @@ from pathlib import Path
 import bkctl
 from bkctl.codec.memcomparable import encode
 
-_BATCH = "                if scans_all_keys:\n                    batch"
+_BATCH = "                for versions in batch.hashed("
 _DECIDES = "decides = (types == PUT) | (types == DELETE)"
 _WRITE_LONG = "self._default.write(entries.default_keys, long_values)"
 _EMITS = "is_emitted = records.types == PUT"
