@@ -56,10 +56,11 @@ def change_and_collect(shop):
 def test_workers_sum_the_chain_after_gc(shop, options):
     night(shop, *options)
     change_and_collect(shop)
-    found, said = night(shop, *options, patch=TRACED)
-    assert_confirmed(found, said)
+    done = beside(*shop.backup_words(*options), script=f"{QUICK}{TRACED}main()")
+    report, said = json.loads(done.stdout), done.stderr
+    assert_confirmed(found := report["confirmation"], said)
     assert places(said) == {"LocalExecutor"}
-    assert found["bytes_read"] > 0
+    assert report["repository_bytes_read"] > found["bytes_read"] > 0
 
 
 @pytest.mark.parametrize("is_collected", [False, True])

@@ -163,7 +163,7 @@ class _Member:
 
     def _finish(self, deadline: float) -> RoundOutcome:
         clock = self._timeout.clock
-        confirmer = Confirmer(self._request, self._is_cancelled, self._notify)
+        confirmer = Confirmer(self._request, self._is_cancelled, self._notify, self._listener)
         self._own = self._take(Attempt(self._timeout, in_round=True))
         takeovers, active_at = 0, clock()
         refusal: SealOutcome | None = None
