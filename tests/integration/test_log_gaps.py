@@ -26,8 +26,8 @@ SHAPES = {
 # More keys than `restore --as-new` writes in a transaction.
 MANY = 50_001
 INGESTS_AS_IF_OVERRULED = """
-from bkctl.restore.overwrite import run
-run._OverwriteRun._choose_ingestion = lambda *given: True
+from bkctl.restore.reset import run
+run._ResetRun._choose_ingestion = lambda *given: True
 """
 
 

@@ -21,7 +21,7 @@ from tests.support.pidfd import pidfd_open
 
 HANG, HOOK_RAN = "hang", "the hook has run"
 _HANG_SECONDS = 100
-_REMOTE = "clients", "gcs", "_grpc", "cluster", "restore.tidb", "overwrite", "to_tidb", "cloud"
+_REMOTE = "clients", "gcs", "_grpc", "cluster", "restore.tidb", "restore.reset", "to_tidb", "cloud"
 _UNUSED = "bench", "remote", "history", "doctor", "s3", "azure", "arrow", "relay"
 
 

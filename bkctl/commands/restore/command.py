@@ -21,29 +21,21 @@ from bkctl.commands.restore.accounts import (
     with_account_keys,
     without_system_tables,
 )
-from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.options import RestoreOptions
 from bkctl.commands.restore.other_backups import naming_other_backup, typed_options
-from bkctl.commands.restore.overwrite import check_as_new_options, put_back
-from bkctl.commands.restore.to_cluster import into_cluster
-from bkctl.commands.restore.to_directory import into_directory
-from bkctl.commands.restore.to_tidb import check_table_options, into_tidb
+from bkctl.commands.restore.targets import Directory, EmptyCluster, Reset, Tables, Target
 from bkctl.commands.restore.ways_out import fitting_advice
-from bkctl.commands.runtime.drop_summary import dropped_ids
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.errors import UsageError
 from bkctl.process.host.capacity import cores
 from bkctl.process.watchdog import WATCHDOG
-from bkctl.ui.terminal import log
 from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
-    from bkctl.clients.sql import SqlServer
     from bkctl.commands.options.key_range import KeysOfKeyspace
     from bkctl.keys import KeySet
     from bkctl.pitr.replay.backup import ReplayedBackup
     from bkctl.remote.topology.executor import RemoteCluster
-    from bkctl.restore.cluster.request import ClusterRequest
     from bkctl.restore.plan import RestoreRequest
     from bkctl.security import Tls
     from bkctl.tidb.schema.meta_reader import TableInfo
@@ -165,38 +157,44 @@ def _restore_keys(
     options.keys.check_in_backup()  # report invalid options before reading the repository
     options = replace(options, keys=options.keys.resolved_in(request.backup))
     empty_indexes = frozenset[tuple[int, int]]()
-    tls, server = options.tls.make() if pd else None, None
-    if pd is not None and options.tidb.tidb is not None:
-        server = options.tidb.server(options.tidb.tidb, cluster_has_tls=tls is not None)
-
-    def into_pd(pd: str, what: RestoreRequest) -> ClusterRequest:
-        command = shell_command(["restore", *typed_options(ctx, options, _OF_ONE_STEP)])
-        return replace(options.cluster.request(what, pd, tls), command=command)
-
+    tls = options.tls.make() if pd else None
+    target = _target(ctx, options, request, pd, tls)
     if options.log_backup.log_url is not None:
-        into, check = None if pd is None else into_pd(pd, request), None
-        _check_destination(options, request, into, server)
-        if into is not None:
-            _check_stores(into)
-            check = partial(_check_cluster, options, into, server)
+        target.check(request)
+        check = None if isinstance(target, Directory) else partial(_check_preview, target, request)
         request, empty_indexes = ctx.with_resource(with_log(request, options, tls, check))
     if (fill_from := options.damage.fill_from) is not None:
         request = ctx.with_resource(with_older_keys(request, fill_from, options))
     request = replace(request, keys=KeyRange(*restore_window(options.keys, request)))
-    then = None
-    if options.accounts and server is not None:
-        accounts = BackedUpAccounts.read(options, request, server)
+    if isinstance(target, Tables):
+        target = replace(target, empty_indexes=empty_indexes)
+    if isinstance(target, Tables) and options.accounts:
+        accounts = BackedUpAccounts.read(options, request, target.server)
         # A backup that is published meanwhile must not supply the tables.
         backup = replace(request.backup, name=accounts.backups[-1], at=None)
         request = replace(request, backup=backup, accounts=accounts.request.selection.names)
-        then = partial(accounts.restore_after_tables, ctx)
-    if pd is not None:
-        into, storage = into_pd(pd, request), request.backup.storage
-        with nullcontext() if remote is None else host_workers(remote, storage) as pool:
-            into = replace(into, hosts=pool)
-            _into_running_cluster(options, into, server, empty_indexes, then)
-    else:
-        into_directory(request, options.progress, options.output.json, dry_run=options.dry_run)
+        target = replace(target, then=partial(accounts.restore_after_tables, ctx))
+    with nullcontext() if remote is None else host_workers(remote, request.backup.storage) as pool:
+        if not isinstance(target, Directory):
+            target = replace(target, into=replace(target.into, hosts=pool))
+        target.run(request)
+
+
+def _target(
+    ctx: typer.Context,
+    options: RestoreOptions,
+    what: RestoreRequest,
+    pd: str | None,
+    tls: Tls | None,
+) -> Target:
+    """Return the target that the options select."""
+    if pd is None:
+        return Directory(options)
+    command = shell_command(["restore", *typed_options(ctx, options, _OF_ONE_STEP)])
+    into = replace(options.cluster.request(what, pd, tls), command=command)
+    if (address := options.tidb.tidb) is not None:
+        return Tables(options, into, options.tidb.server(address, cluster_has_tls=tls is not None))
+    return Reset(options, into) if options.cluster.as_new else EmptyCluster(options, into)
 
 
 def _restore_only_accounts(ctx: typer.Context, options: RestoreOptions) -> None:
@@ -218,94 +216,16 @@ def _restore_only_accounts(ctx: typer.Context, options: RestoreOptions) -> None:
     BackedUpAccounts.read(options, request, server).restore_alone(ctx)
 
 
-def _check_destination(
-    options: RestoreOptions,
-    request: RestoreRequest,
-    into: ClusterRequest | None,
-    server: SqlServer | None,
-) -> None:
-    """Raise the errors of the destination that do not depend on the backup or the log."""
-    if into is None:
-        from bkctl.restore.directory.run import checked_target
-
-        checked_target(request)
-    elif server is not None:
-        from bkctl.clients.sql import SqlClient
-        from bkctl.tidb.rewrite.rename_rules import Renames
-
-        check_table_options(into)
-        Renames.parse(options.tidb.rename or ())
-        SqlClient(server).close()  # It logs in.
-    elif options.cluster.as_new:
-        check_as_new_options(into)
-
-
-def _check_stores(into: ClusterRequest) -> None:
-    """Warn of blocked stores. Only the first check does, and those of a replay are silent."""
-    from bkctl.clients.health.blocked_stores import check_stores
-    from bkctl.clients.pd import PdClient
-
-    with PdClient(into.pd, into.tls) as pd:
-        check_stores(pd, partial(log.warning, "cluster"))
-
-
-def _check_cluster(
-    options: RestoreOptions, into: ClusterRequest, server: SqlServer | None, preview: ReplayedBackup
+def _check_preview(
+    target: EmptyCluster | Tables | Reset, request: RestoreRequest, preview: ReplayedBackup
 ) -> None:
     """Run the restore's own checks of the cluster on a replay's preview, before the download."""
     from bkctl.keys import KeyRange
-    from bkctl.restore.cluster.run import check_cluster
-    from bkctl.restore.overwrite.run import check_put_back
-    from bkctl.restore.tidb.model import TablesRequest
-    from bkctl.restore.tidb.run import check_tables
-    from bkctl.tidb.rewrite.rename_rules import Renames
 
     # A salvage would read the entire base backup once more.
-    what = replace(_of_replay(into.what, preview), skips_damaged=False)
-    what = replace(what, keys=KeyRange(*restore_window(options.keys, what)))
-    request = replace(into, what=what)
-    if server is not None:
-        check_table_options(request)
-        renames = Renames.parse(options.tidb.rename or ())
-        tables = TablesRequest(request, server, renames, preview.empty_indexes, tell_of_flashbacks)
-        tables = replace(tables, replaces=bool(options.tidb.replace), dropped_ids=dropped_ids())
-        check_tables(tables, dry_run=options.dry_run)
-    elif options.cluster.as_new:
-        check_put_back(request)
-    else:
-        check_cluster(request, dry_run=options.dry_run)
-
-
-def _into_running_cluster(
-    options: RestoreOptions,
-    into: ClusterRequest,
-    server: SqlServer | None,
-    empty_indexes: frozenset[tuple[int, int]],
-    then: Callable[[], dict[str, object]] | None,
-) -> None:
-    """Restore into a running cluster in the mode that the options select.
-
-    --tidb creates new tables, and --as-new writes with a new commit timestamp. Otherwise the keys
-    are restored as they are. With --tidb, TiDB rebuilds the `empty_indexes`, and `then` restores
-    the accounts.
-    """
-    tidb, as_json, dry_run = options.tidb, options.output.json, options.dry_run
-    if server is not None:
-        into_tidb(
-            into,
-            server,
-            tidb,
-            options.progress,
-            as_json,
-            dry_run=dry_run,
-            empty_indexes=empty_indexes,
-            log_spec=None if options.log_backup.log_url is None else options.log_backup.spec(),
-            then=then,
-        )
-    elif options.cluster.as_new:
-        put_back(into, options.progress, as_json, dry_run=dry_run)
-    else:
-        into_cluster(into, options.progress, as_json, dry_run=dry_run)
+    what = replace(_of_replay(request, preview), skips_damaged=False)
+    what = replace(what, keys=KeyRange(*restore_window(target.options.keys, what)))
+    target.check_preview(what, preview.empty_indexes)
 
 
 def _target_pd(ctx: typer.Context, pd: str | None, to: Path | None) -> str | None:

@@ -16,7 +16,7 @@ from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.restore import damage_report
-from bkctl.commands.restore.overwrite import AsNew
+from bkctl.commands.restore.reset import AsNew
 from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.cross_check import print_cross_check

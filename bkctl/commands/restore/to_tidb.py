@@ -15,17 +15,14 @@ from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.declare import ProgressMode, only_if_given, option
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.restore import damage_report
-from bkctl.commands.restore.flashback_report import tell_of_flashbacks
 from bkctl.commands.restore.replace_report import print_replacement, replacement_fields
 from bkctl.commands.restore.sql_file import SqlFiles, save_sql
 from bkctl.commands.restore.to_cluster import record_restore_result, tell_of_cluster
 from bkctl.commands.runtime.command_reporting import finish
 from bkctl.commands.runtime.cross_check import print_cross_check
-from bkctl.commands.runtime.drop_summary import dropped_ids
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.errors import UsageError
 from bkctl.process import interrupts
-from bkctl.tidb.rewrite.rename_rules import Renames
 from bkctl.ui.reports.read_places import read_place_fields, route_line
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.human import format_count, format_duration
@@ -34,10 +31,8 @@ from bkctl.verdict.notice import is_routine
 from bkctl.verdict.outcome import DAMAGED, DIFFERENT, OK, PLANNED, Outcome
 
 if TYPE_CHECKING:
-    from bkctl.clients.sql import SqlServer
     from bkctl.restore.cluster.request import ClusterRequest
-    from bkctl.restore.tidb.model import RestoredTable, TablesResult
-    from bkctl.storage.spec import StorageSpec
+    from bkctl.restore.tidb.model import RestoredTable, TablesRequest, TablesResult
 
 _MAX_SHOWN = 50
 
@@ -102,41 +97,22 @@ def check_table_options(request: ClusterRequest) -> None:
 
 
 def into_tidb(
-    request: ClusterRequest,
-    server: SqlServer,
-    tidb: IntoTidb,
+    tables: TablesRequest,
     progress: ProgressMode,
     as_json: bool,
     *,
     dry_run: bool,
-    empty_indexes: frozenset[tuple[int, int]] = frozenset(),
-    log_spec: StorageSpec | None = None,
     then: Callable[[], dict[str, object]] | None = None,
 ) -> None:
     """Restore tables from a backup into a running TiDB, and print the result.
 
-    With `dry_run`, the restore is only planned. TiDB rebuilds the `empty_indexes`. `log_spec` is
-    --log; the preview of its replay has already named the tables that TiDB can bring back itself.
-    `then` restores the accounts after the tables, and returns their JSON fields.
+    With `dry_run`, the restore is only planned. `then` restores the accounts after the tables, and
+    returns their JSON fields.
     """
-    from bkctl.restore.tidb.model import TablesRequest
     from bkctl.restore.tidb.run import plan_tables, restore_tables
     from bkctl.ui.progress.transfer import TransferLine
 
-    what = request.what
-    check_table_options(request)
-    renames, tell = Renames.parse(tidb.rename or ()), None if log_spec else tell_of_flashbacks
-    tables = TablesRequest(
-        request,
-        server,
-        renames,
-        empty_indexes,
-        tell,
-        log_spec,
-        bool(tidb.replace),
-        bool(then),
-        dropped_ids(),
-    )
+    request, what = tables.into, tables.into.what
     if dry_run:
         result = plan_tables(tables)
     else:

@@ -21,6 +21,6 @@ def test_the_pd_of_a_topology_lifts_the_limit(tmp_path, monkeypatch):
 
     monkeypatch.setattr(command, "with_target_hosts", with_hosts)
     monkeypatch.setattr(command, "host_workers", lambda *arguments: nullcontext())
-    monkeypatch.setattr(command, "_into_running_cluster", lambda *arguments: 0)
+    monkeypatch.setattr(command.EmptyCluster, "run", lambda *arguments: 0)
     assert bkctl("restore", "--storage", tmp_path, "--topology", "new").code == 0
     assert not WATCHDOG.limits_stalls

@@ -17,7 +17,7 @@ from bkctl.errors import ClusterError
 from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.restore.cluster.verify import ExpectedSource, ReadBack
-from bkctl.restore.overwrite.run import _OverwriteRun
+from bkctl.restore.reset.run import _ResetRun
 from bkctl.store.datadir.store_ident import API_NAMES, API_V1, API_V1TTL, API_V2
 from bkctl.ui.progress.transfer import TransferLine
 from examples.tikv_store import TikvStore
@@ -203,15 +203,15 @@ def test_only_an_expiring_pair_may_vanish_during_the_verification(tmp_path, monk
 @pytest.mark.parametrize(("ttl", "code"), [(3000, 0), (86400, 1), (0, 1)])
 def test_pairs_may_expire_during_a_reset_to_the_backup(tmp_path, monkeypatch, ttl, code):
     changes = RawChange(b"a", b"v", 3000), RawChange(b"b", b"v", ttl), RawChange(b"c", b"v")
-    archive, compare = raw_archive(tmp_path, API_V1TTL, *changes), _OverwriteRun._compare_again
+    archive, compare = raw_archive(tmp_path, API_V1TTL, *changes), _ResetRun._compare_again
 
     def an_hour_later(*arguments):
         write(new, API_V1TTL, RawChange(b"b", None))
         later = SimpleNamespace(time=lambda: time.time() + 3600, monotonic=time.monotonic)
-        monkeypatch.setattr("bkctl.restore.overwrite.run.time", later)
+        monkeypatch.setattr("bkctl.restore.reset.run.time", later)
         return compare(*arguments)
 
-    monkeypatch.setattr(_OverwriteRun, "_compare_again", an_hour_later)
+    monkeypatch.setattr(_ResetRun, "_compare_again", an_hour_later)
     with raw_cluster(tmp_path / "new", API_V1TTL) as new:
         write(new, API_V1TTL, RawChange(b"a", b"v"))  # This one outlives the backup's pair.
         done = restore(archive, new, tmp_path, "--as-new")

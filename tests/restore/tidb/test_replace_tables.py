@@ -453,13 +453,13 @@ def test_a_sequence_only_advances(site, next_value, last):
     assert site.cluster.contents()[meta_key(b"DB:5001", b"SID:%d" % ids(site)["ids"])] == last
 
 
-def test_as_new_in_another_cluster_points_to_the_option(site):
+def test_as_new_in_another_cluster_points_to_a_copy(site):
     site.cluster.commit(value_key(b"NextGlobalID"), site.cluster.now(), site.cluster.now(), b"6000")
     target = "--pd", site.cluster.pd_address, "--as-new"
     refused = bkctl("restore", "--storage", site.repository, *target, "--filter", "shop.*")
     assert (refused.code, "truncated" in refused.stderr) == (2, False)
     assert "is of another cluster" in refused.stderr
-    assert "--tidb HOST:4000 --replace" in refused.stderr
+    assert "--tidb HOST:4000 --rename" in refused.stderr
 
 
 def test_long_names_stay_apart():

@@ -312,7 +312,7 @@ def test_a_stopped_check_is_not_forgotten_by_a_resumed_run(site, monkeypatch, is
 
     site.after("ADMIN CHECK", lambda: reject(8253))
     with monkeypatch.context() as patch:
-        patch.setattr("bkctl.restore.tidb.run.publish", publish_and_die)
+        patch.setattr("bkctl.restore.tidb.steps.publisher.publish", publish_and_die)
         assert site.restore().code == 1
     site.sql.answer = site.tidb.answer
     done = site.restore("--resume")

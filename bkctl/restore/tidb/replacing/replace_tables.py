@@ -11,14 +11,15 @@ A view is replaced with CREATE OR REPLACE. A sequence stays, and is advanced.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 
-from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.cluster.checks.subscribers import Changefeed
 from bkctl.restore.left_sql import LeftSql, Phase
-from bkctl.restore.tidb.model import Replacement, TablesRequest
-from bkctl.restore.tidb.objects.create_tables import STAMPS, NewTables, folded, read_tables
+from bkctl.restore.tidb.model import Replacement
+from bkctl.restore.tidb.objects.create_tables import STAMPS, folded, read_tables
+from bkctl.restore.tidb.objects.privileges import check_grants
 from bkctl.restore.tidb.objects.publish_tables import (
     DENIED,
     batches,
@@ -27,7 +28,7 @@ from bkctl.restore.tidb.objects.publish_tables import (
 )
 from bkctl.restore.tidb.objects.references import Reference, plan_own_keys
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.restore.tidb.progress import Progress, TableProgress
+from bkctl.restore.tidb.progress import json_digest
 from bkctl.restore.tidb.replacing import carry_over
 from bkctl.restore.tidb.replacing.move_keys import (
     drop_foreign_key,
@@ -42,51 +43,42 @@ from bkctl.restore.tidb.replacing.old_tables import (
     name_aside,
     name_of,
 )
-from bkctl.restore.tidb.replacing.run_lease import is_alive
+from bkctl.restore.tidb.replacing.run_lease import is_alive, showing_life
 from bkctl.restore.tidb.replacing.swap_order import connected, swap_statement
-from bkctl.restore.tidb.session import RestoreSession, sql_phase
+from bkctl.restore.tidb.session import sql_phase
 from bkctl.restore.tidb.settings.ttl import set_ttl
+from bkctl.restore.tidb.steps.job import Job
+from bkctl.restore.tidb.steps.publisher import Publisher
 from bkctl.tidb.rewrite.rename_rules import TableName, renaming, shown_name
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
 from bkctl.tidb.schema.table_info import NOT_NULL, ForeignKey, Table
 from bkctl.user_data import private
-from bkctl.verdict.notice import Notify, routine
+from bkctl.verdict.decision import is_doubt
+from bkctl.verdict.notice import routine
 
 # TiDB stores the definitions of a statement's tables in one entry, of at most 6 MiB by default.
 _MOST_CONNECTED_BYTES = 5 << 20
 
 
-class Replacer:
+class Replacer(Publisher):
     """Swaps the restored tables with the cluster's tables of the same names.
 
     `why_kept` is the reason to keep the old tables, or "". `problems` are left to the user.
     """
 
-    def __init__(
-        self,
-        request: TablesRequest,
-        pd: PdClient,
-        sql: RestoreSession,
-        tables: NewTables,
-        progress: Progress,
-        source_cluster: int | None,
-        successors: Collection[int],
-    ) -> None:
-        """Find the old tables.
+    counts_orphans_last = True
 
-        `source_cluster` is the ID of the backup's cluster, if known, and `successors` are those of
-        the clusters that have followed it in the repository.
-        """
-        self._request, self._pd, self._sql, self._tables = request, pd, sql, tables
-        self._stamp, self._names = progress.stamp % STAMPS, [e.new_name for e in tables.chosen]
-        self._records: Mapping[TableName, TableProgress] = dict(
-            zip(self._names, progress.tables, strict=True)
-        )
+    def __init__(self, job: Job) -> None:
+        """Find the old tables."""
+        super().__init__(job)
+        tables = self._tables = job.tables
+        self._request, self._pd, self._sql = job.request, job.pd, job.sql
+        self._records, self._names = job.records, list(job.records)
         self.problems: list[str] = []
         self._repairs: list[LeftSql] = []
         self._kept: list[OldTable] = []
         self._moved: dict[TableName, None] = {}
-        self._live = live = LiveTables(pd)
+        self._live = live = LiveTables(job.pd)
         for each in tables.unpublished:
             name = each.new_name
             is_own = tables.has(each) and tables.temporary_name(each) == name
@@ -99,20 +91,31 @@ class Replacer:
                 tables.pending_keys.setdefault(old.former, []).extend(keys)
             if old.former in tables.published and old.named_id == self._records[old.former].old_id:
                 tables.replaced[old.former] = live.definition(old.name)
-        self.why_kept = self._why_live(source_cluster, successors)
+        self.why_kept = self._why_live()
         # A renamed table has lost the version by which the interrupted run has recognized it.
         if any(e.is_kept and e.id == self._records[e.former].old_id for e in old_tables):
             self.keep_because("the interrupted run has kept its old tables")
         self._is_live = bool(self.why_kept)
         self._waiting = [each for each in tables.unpublished if each.new_name in tables.replaced]
 
-    def _why_live(self, source_cluster: int | None, successors: Collection[int]) -> str:
+    @property
+    def run_id(self) -> str:
+        """A name that is the same whenever a command replaces these tables again."""
+        wanted, renames = self._request.into.what.tables, self._request.renames
+        databases = sorted({database for database, _ in self._names})
+        rules = sorted(renames.databases.items()), sorted(renames.tables.items())
+        selection = wanted and (wanted.texts, wanted.partitions)
+        return f"replace-{json_digest((self._pd.cluster_id, databases, selection, rules))}"
+
+    def _why_live(self) -> str:
         """Return why the old tables may have writes that no backup has, or ""."""
+        plan, newest = self._job.plan, self._job.source.reader.newest[1]
+        source_cluster = newest.cluster_id or plan.chain[-1].facts.cluster_id
         if self._pd.cluster_id == source_cluster:
             return "this is the backup's own cluster"
         if not source_cluster:
             return "the backup does not say which cluster it is of"
-        if self._pd.cluster_id in successors:
+        if self._pd.cluster_id in plan.successors:
             return "this cluster has followed the backup's cluster in the repository"
         return "this cluster was made from the backup's cluster" * self._has_originals()
 
@@ -132,6 +135,18 @@ class Replacer:
     def keep_because(self, reason: str) -> None:
         """Keep the old tables, because the new ones are in doubt."""
         self.why_kept = self.why_kept or reason
+
+    def _keep_if_in_doubt(self) -> None:
+        source, notices = self._job.source, self._request.into.what.verdict.notices
+        if (
+            source.problems
+            or source.plan_with_own_gaps().is_inexact
+            or any(map(is_doubt, notices))
+            or not all(map(source.is_whole, self._tables.remaining))
+        ):
+            self.keep_because("the restored data may be incomplete")
+        if any(each.findings or not each.is_exact for each in self._records.values()):
+            self.keep_because("not all checks of the restored tables have passed")
 
     def _old_tables(self, live: LiveTables) -> list[OldTable]:
         """Return what this or an earlier run has set aside, if a table has taken its place."""
@@ -153,6 +168,7 @@ class Replacer:
     def check(self) -> None:
         """Raise UsageError if a swap would fail, or would cost a live table its foreign key."""
         tables, live = self._tables, self._live
+        self._keep_if_in_doubt()
         for each in self._waiting:
             old, notes = tables.replaced[each.new_name], tables.notes[each.new_name]
             if old.kind != each.table.kind:
@@ -171,6 +187,7 @@ class Replacer:
             if why := obstacle_to_move(child, key.key, each.table):
                 what = f"{shown_name(key.child)} would lose its {key.describe()}"
                 raise self._refusal(each, f"{what}, because {why}. Change or drop that key first")
+        check_grants(self._sql, tables, lambda message: None, self.live_children())
 
     def live_children(self) -> list[Reference]:
         """Return the foreign keys of other tables that TiDB will move along with an old table."""
@@ -210,26 +227,30 @@ class Replacer:
                         why = "a RENAME TABLE of tables with and without a unique key"
                         yield each, f"{feed.label} would stop at {why}"
 
-    def check_feeds(self, feeds: Sequence[Changefeed]) -> None:
-        """Raise UsageError if a changefeed cannot replicate a swap."""
+    def claim(self, feeds: Sequence[Changefeed], stack: ExitStack) -> None:
+        """Raise UsageError if a changefeed cannot replicate a swap, or another run is at work."""
         for each, why in self.feed_obstacles(feeds):
             raise self._refusal(each, f"{why}. Drop the table first, and omit --replace")
+        if not self._job.is_dry_run:
+            self._check_alone()
+            stack.enter_context(showing_life(self._pd, self._job.progress.stamp))
 
     def _abandoned(self) -> dict[TableName, int]:
         found = self._live.unfinished(self._names)
-        return {name: stamp for name, stamp in found if stamp != self._stamp}
+        return {name: stamp for name, stamp in found if stamp != self._job.progress.stamp % STAMPS}
 
-    def check_alone(self, tell: Notify) -> None:
+    def _check_alone(self) -> None:
         """Raise UsageError if another run is replacing some of the same tables."""
         for stamp, name in {stamp: name for name, stamp in self._abandoned().items()}.items():
-            if is_alive(self._pd, stamp, tell):
+            if is_alive(self._pd, stamp, self._job.warn):
                 raise UsageError(
                     f"another restore is still loading {shown_name(name)}. Wait until it has "
                     "ended, or stop it, and repeat this command"
                 )
 
-    def clean_up(self, tell: Notify) -> None:
+    def clean_up(self) -> None:
         """Drop the temporary tables of dead runs, and finish their swaps."""
+        tell = self._job.warn
         if abandoned := self._abandoned():
             tell(routine(f"dropping {len(abandoned):,} temporary tables of an unfinished restore"))
         for name in abandoned:
@@ -242,14 +263,25 @@ class Replacer:
             self._retire(is_last=False)
             self.problems, self._repairs = [], []  # They are found again after the swap.
 
-    def held_back(self, failed: Collection[TableName]) -> Iterator[tuple[TableName, str]]:
-        """Yield the tables that must not be swapped without a `failed` one, and say so."""
+    def hold_back(self, feeds: Sequence[Changefeed], problems: dict[TableName, str]) -> None:
+        """Add the tables that a changefeed or a failed table keeps from the swap to `problems`."""
+        for each, why in self.feed_obstacles(feeds):
+            problems.setdefault(each.new_name, why)
+        failed = set(problems)
         for group in self._groups(self._tables.with_rows) if failed else ():
             if culprit := next((each for each in group if each.new_name in failed), None):
                 why = f"foreign keys connect it to {culprit.display_name}, which failed the checks"
-                yield from ((each.new_name, why) for each in group if each.new_name not in failed)
+                problems |= {each.new_name: why for each in group if each.new_name not in failed}
 
-    def prepare(self, checked: Sequence[ChosenTable]) -> None:
+    def publish(self, finished: Sequence[ChosenTable], *, is_replicated: bool) -> list[str]:
+        """Swap the `finished` objects with the old ones, and return what is left to the user."""
+        self._keep_if_in_doubt()
+        self._prepare(finished)
+        lost = super().publish(finished, is_replicated=is_replicated)
+        self._finish()
+        return [*lost, *self.problems]
+
+    def _prepare(self, checked: Sequence[ChosenTable]) -> None:
         """Look up the old tables again, and note what the checkpoint must have before the swap."""
         tables, self._live = self._tables, LiveTables(self._pd)
         for each in checked:
@@ -264,7 +296,7 @@ class Replacer:
                     tables.notes[name].append(f"the view that it replaces was: {statement}")
                     record.keep_notes(tables.notes[name])
 
-    def swap(self, checked: Sequence[ChosenTable], *, is_replicated: bool) -> None:
+    def _swap(self, checked: Sequence[ChosenTable], *, is_replicated: bool) -> None:
         """Give the `checked` tables their final names, and the old tables other names."""
         tables, sql = self._tables, self._sql
         groups = self._groups(checked)
@@ -410,7 +442,7 @@ class Replacer:
         if table.ttl is not None and table.ttl.enable:
             self._sql.rows(set_ttl(quoted(*name), is_on=False))
 
-    def finish(self) -> None:
+    def _finish(self) -> None:
         """Drop or keep the old tables, and take over the names of their CHECK constraints."""
         tables = self._tables
         with sql_phase("TiDB is removing the old tables"):
@@ -448,11 +480,11 @@ class Replacer:
             if is_target and is_wanted and (database, table) not in known:
                 yield name_of(info)
 
-    def result(self, failed: Collection[TableName], *, is_dry_run: bool) -> Replacement:
+    def result(self, failed: Collection[TableName]) -> Replacement:
         """Return what has been replaced, or what would be."""
         kept, moved = [each.name for each in self._kept], list(self._moved)
         own = {e.former: e.name for e in self._kept if e.id == self._records[e.former].old_id}
-        if is_dry_run:
+        if self._job.is_dry_run:
             waiting = (each.new_name for each in self._waiting if each.has_rows)
             own = {name: self._aside(name) for name in waiting if self.why_kept}
             kept = [*(e.name for e in self._old_tables(self._live) if e.is_kept), *own.values()]

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct
 
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.overwrite.differences import span_of
+from bkctl.restore.reset.differences import span_of
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.repair_statements import orphans_query
 from bkctl.tidb.schema.table_info import ForeignKey, Name, read_foreign_keys, read_model

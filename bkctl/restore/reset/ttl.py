@@ -12,7 +12,7 @@ from bkctl.codec.strings import ByteStrings
 from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.read.pair_batches import PairBatch
-from bkctl.restore.overwrite.differences import span_of
+from bkctl.restore.reset.differences import span_of
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.schema.table_info import read_model

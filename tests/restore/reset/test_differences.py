@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch
-from bkctl.restore.overwrite.differences import Counts, differences
+from bkctl.restore.reset.differences import Counts, differences
 from tests.support.soak import rounds
 
 

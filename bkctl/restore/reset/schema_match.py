@@ -17,8 +17,8 @@ from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.cluster.checks.table_id_guard import TIDB_KEYS, read_next_global_id
-from bkctl.restore.overwrite.foreign_keys import Link, find_links
 from bkctl.restore.plan import RestoreRequest, to_export
+from bkctl.restore.reset.foreign_keys import Link, find_links
 from bkctl.tidb.rewrite.compare_layout import change_between, has_rows, is_cached
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, objects_in
@@ -39,7 +39,7 @@ _KEYSPACES = KeyRange(b"x", b"y")
 _KEYSPACE_SIZE = 4
 
 
-class OverwriteScope(Struct, frozen=True):
+class ResetScope(Struct, frozen=True):
     """The keys that `restore --as-new` may write, and the current schemas of their tables.
 
     `old_names` has the name in the backup of each table, by its ID. `links` are the foreign keys
@@ -79,7 +79,7 @@ class OverwriteScope(Struct, frozen=True):
                 )
 
 
-def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) -> OverwriteScope:
+def find_reset_scope(chain: ChainReader, now: Reader, what: RestoreRequest) -> ResetScope:
     """Determine which keys and tables `restore --as-new` may reset to their backed-up state.
 
     `now` reads the target cluster. Raise UsageError if the restore would corrupt a table.
@@ -93,7 +93,7 @@ def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) 
                 "cannot restore TiDB tables with --as-new: the cluster has no TiDB. Omit "
                 "--as-new to restore the tables together with their schemas"
             )
-        return OverwriteScope(asked & covered)
+        return ResetScope(asked & covered)
     others = KeySet(()) if wanted is not None else (asked & covered) - TIDB_KEYS
     # Skip tables that the backup excluded on purpose, but not tables in which it has gaps.
     known = covered | KeySet.of(keys for hole in chain.coverage.holes for keys in hole.keys.ranges)
@@ -125,7 +125,7 @@ def find_overwrite_scope(chain: ChainReader, now: Reader, what: RestoreRequest) 
     names = {each.id: (each.database.name, each.name) for each in backup_tables}
     whole = {each.id: each for each in backup_tables if not _table_key_ranges(each) - asked}
     links = find_links(by_id.values(), names.keys(), whole)
-    return OverwriteScope(others | keys, tuple(tables), names, tuple(links), skipped)
+    return ResetScope(others | keys, tuple(tables), names, tuple(links), skipped)
 
 
 def _by_id(tables: Iterable[TableInfo], schemas: SchemaReader) -> dict[int, TableInfo]:

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from bkctl.clients.pd import PdClient
-from bkctl.restore.overwrite import run as as_new
+from bkctl.restore.reset import run as as_new
 from bkctl.tidb.tablecodec import TablePart
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.inline_execution import inline
@@ -62,14 +62,14 @@ class Site:
 
 @pytest.fixture
 def site(night, tmp_path, monkeypatch):
-    load = as_new._OverwriteRun._load
+    load = as_new._ResetRun._load
 
     def count(*given):
         site.ingestions += 1
         return load(*given)
 
     monkeypatch.setattr(as_new, "MOST_KEYS", 2)
-    monkeypatch.setattr(as_new._OverwriteRun, "_load", count)
+    monkeypatch.setattr(as_new._ResetRun, "_load", count)
     shutil.copytree(night[0], tmp_path, dirs_exist_ok=True)
     with Cluster(tmp_path, stores=1) as cluster:
         yield (site := Site(cluster, night[1]))
@@ -90,9 +90,9 @@ def test_transactions_are_used_if_needed_and_safe(site, etcd, is_moved, ingestio
 
 
 def test_a_changefeed_that_begins_during_the_ingestion_needs_attention(site, monkeypatch):
-    etcd, load = {}, as_new._OverwriteRun._load
+    etcd, load = {}, as_new._ResetRun._load
     site.cluster.placement.etcd = etcd
-    monkeypatch.setattr(as_new._OverwriteRun, "_load", lambda *e: etcd.update(feed()) or load(*e))
+    monkeypatch.setattr(as_new._ResetRun, "_load", lambda *e: etcd.update(feed()) or load(*e))
     done = put_back(site.cluster)
     assert (done.code, "because they are ingested" in done.stderr) == (8, True), done.stderr
 

@@ -20,7 +20,7 @@ from bkctl.verdict.outcome import OK, PLANNED
 
 if TYPE_CHECKING:
     from bkctl.restore.cluster.request import ClusterRequest
-    from bkctl.restore.overwrite.run import AsNewResult
+    from bkctl.restore.reset.run import ResetResult
 
 AsNew = Annotated[
     bool,
@@ -35,7 +35,7 @@ AsNew = Annotated[
 ]
 
 
-def check_as_new_options(request: ClusterRequest) -> None:
+def check_reset_options(request: ClusterRequest) -> None:
     """Raise UsageError if `request` has an option that --as-new does not support."""
     if request.resume:
         raise UsageError(
@@ -46,7 +46,7 @@ def check_as_new_options(request: ClusterRequest) -> None:
         raise UsageError("--as-new already overwrites existing keys; remove --into-nonempty")
 
 
-def put_back(
+def reset_cluster(
     request: ClusterRequest, progress: ProgressMode, as_json: bool, *, dry_run: bool
 ) -> None:
     """Reset keys in a running cluster to their state in the backup, and print the result.
@@ -54,13 +54,13 @@ def put_back(
     A dry run only counts the keys that would change.
     """
     from bkctl.process.host.heap import keep_memory
-    from bkctl.restore.overwrite.run import put_back as put_keys_back
+    from bkctl.restore.reset.run import reset
     from bkctl.ui.progress.transfer import TransferLine
 
-    check_as_new_options(request)
+    check_reset_options(request)
     keep_memory()
     with closing(TransferLine(progress.value)) as line:
-        result = put_keys_back(
+        result = reset(
             request,
             lambda text: log.tell_once(text, "cluster"),
             line.show,
@@ -100,7 +100,7 @@ def put_back(
         log.warning("orphans", message)
 
 
-def _save_sql(result: AsNewResult) -> SqlFiles:
+def _save_sql(result: ResetResult) -> SqlFiles:
     from bkctl.restore.left_sql import LeftSql, Phase
 
     keep = "To keep the rows that have expired, run this, and then the restore again:"
@@ -109,7 +109,7 @@ def _save_sql(result: AsNewResult) -> SqlFiles:
     return save_sql(left, f"{result.cluster_id}-{result.commit_ts}")
 
 
-def _document(request: ClusterRequest, result: AsNewResult) -> dict[str, object]:
+def _document(request: ClusterRequest, result: ResetResult) -> dict[str, object]:
     counts = result.counts
     return {
         "pd": request.pd,
@@ -131,7 +131,7 @@ def _document(request: ClusterRequest, result: AsNewResult) -> dict[str, object]
     }
 
 
-def _print(page: Page, result: AsNewResult, *, dry_run: bool) -> None:
+def _print(page: Page, result: ResetResult, *, dry_run: bool) -> None:
     counts = result.counts
     if dry_run:
         state = "would be reset to the backup (dry run)"

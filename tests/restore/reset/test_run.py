@@ -17,8 +17,8 @@ from bkctl.clients.kv.transaction import Transaction
 from bkctl.clients.pd import PdClient
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import CancelledError
-from bkctl.restore.overwrite import run as as_new
-from bkctl.restore.overwrite.schema_match import OverwriteScope
+from bkctl.restore.reset import run as as_new
+from bkctl.restore.reset.schema_match import ResetScope
 from examples.tikv_store import TikvStore
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.fake_cluster.faults import Fault
@@ -126,14 +126,14 @@ def test_a_large_restore_requires_other_clients_to_stop_writing(
 ) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
     before, locks = cluster.contents(), []
-    wait_for_locks = as_new._Overwriter.wait_for_locks
+    wait_for_locks = as_new._ResetPart.wait_for_locks
 
     def then_others_come(part: Any, ts: int) -> None:
         wait_for_locks(part, ts)
         locks.append(Lock("P", b"k03", cluster.now(), ttl=60_000, short_value=b"theirs"))
         cluster.lock(b"k03", locks[0])
 
-    monkeypatch.setattr(as_new._Overwriter, "wait_for_locks", then_others_come)
+    monkeypatch.setattr(as_new._ResetPart, "wait_for_locks", then_others_come)
     refused = put_back(cluster)
     assert refused.code == 2
     assert "Stop writes to the restored keys" in refused.stderr
@@ -142,18 +142,18 @@ def test_a_large_restore_requires_other_clients_to_stop_writing(
 
 def test_concurrent_writes_are_reported(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
-    load = as_new._OverwriteRun._load
+    load = as_new._ResetRun._load
 
     def load_among_others(run: Any, *given: Any) -> int:
         ts = load(run, *given)
         write(cluster, {b"k03": b"theirs"})
         return ts
 
-    monkeypatch.setattr(as_new._OverwriteRun, "_load", load_among_others)
+    monkeypatch.setattr(as_new._ResetRun, "_load", load_among_others)
     done = put_back(cluster)
     assert done.code == 1
     assert "1 keys still differ from the backup because other clients wrote to them" in done.stderr
-    monkeypatch.setattr(as_new._OverwriteRun, "_load", load)
+    monkeypatch.setattr(as_new._ResetRun, "_load", load)
     assert put_back(cluster).code == 0
     assert len(cluster.contents()) == 30
 
@@ -180,7 +180,7 @@ def test_an_interrupt_leaves_no_locks(cluster: Cluster, monkeypatch: pytest.Monk
         locked.append(len(cluster.locks()))
         raise CancelledError(15)
 
-    monkeypatch.setattr(OverwriteScope, "check", interrupt)
+    monkeypatch.setattr(ResetScope, "check", interrupt)
     assert put_back(cluster).code == 143
     assert (locked, cluster.locks()) == ([18], {})
     assert cluster.contents() == before
@@ -189,9 +189,7 @@ def test_an_interrupt_leaves_no_locks(cluster: Cluster, monkeypatch: pytest.Monk
 def test_a_signal_does_not_interrupt_a_commit(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        OverwriteScope, "check", lambda scope, now: signal.raise_signal(signal.SIGTERM)
-    )
+    monkeypatch.setattr(ResetScope, "check", lambda scope, now: signal.raise_signal(signal.SIGTERM))
     assert put_back(cluster).code == 0
     assert (cluster.locks(), cluster.contents()) == ({}, _BEFORE)
 
@@ -211,7 +209,7 @@ def test_a_backup_of_another_cluster_causes_a_warning(
 def test_large_changes_take_transactions_where_ingestion_is_unsafe(cluster, monkeypatch, hazard):
     monkeypatch.setattr(as_new, "MOST_KEYS", 10)
     monkeypatch.setattr(one_phase, "_MOST_KEYS", 4)
-    monkeypatch.setattr(as_new._OverwriteRun, "_load", lambda *_: pytest.fail("ingested"))
+    monkeypatch.setattr(as_new._ResetRun, "_load", lambda *_: pytest.fail("ingested"))
     if "log" in hazard:
         cluster.placement.etcd = {
             b"/tidb/br-stream/info/a": b"",

@@ -62,15 +62,15 @@ from bkctl.restore.cluster.checks.subscribers import Subscribers, describe_bypas
 from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, Change, RecordFile, write_records
 from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.cluster.verify import CLOCK_SKEW_SECONDS
-from bkctl.restore.overwrite.differences import Counts, differences
-from bkctl.restore.overwrite.foreign_keys import OrphanWatch
-from bkctl.restore.overwrite.schema_match import (
-    OverwriteScope,
-    find_overwrite_scope,
+from bkctl.restore.plan import to_export
+from bkctl.restore.reset.differences import Counts, differences
+from bkctl.restore.reset.foreign_keys import OrphanWatch
+from bkctl.restore.reset.schema_match import (
+    ResetScope,
+    find_reset_scope,
     unique_index_keys,
 )
-from bkctl.restore.overwrite.ttl import ExpiryWatch
-from bkctl.restore.plan import to_export
+from bkctl.restore.reset.ttl import ExpiryWatch
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster
 from bkctl.sst.read.reader import SstReader
@@ -133,7 +133,7 @@ class Announcer:
         write_marker(self._stores, record.key, None if deletes else record.value)
 
 
-class AsNewResult(Struct, frozen=True):
+class ResetResult(Struct, frozen=True):
     """The outcome of `restore --as-new`, or of its dry run.
 
     That command resets keys of a running cluster to their state in a backup.
@@ -171,13 +171,13 @@ class AsNewResult(Struct, frozen=True):
         return bool(self.disable_ttl or self.orphan_queries) or self.is_incomplete
 
 
-def put_back(
+def reset(
     request: ClusterRequest,
     warn: Notify,
     advance: Advance = lambda progress: None,
     *,
     dry_run: bool = False,
-) -> AsNewResult:
+) -> ResetResult:
     """Reset the requested keys in a running cluster to their state in the backup.
 
     This implements `restore --as-new`. With `dry_run`, only count the keys that differ.
@@ -207,11 +207,11 @@ def put_back(
                 "restore and check --pd"
             )
         stack.enter_context(advising_skip_damaged())
-        run = _OverwriteRun(request, chain, pd, warn, advance)
+        run = _ResetRun(request, chain, pd, warn, advance)
         chain.admit(what.backup.gate, what.backup.storage, run.keys_read)
         hold.begin(pd.cluster_id, 0, run.ts)
         commit_ts = run.write() if not dry_run else run.count()
-        return AsNewResult(
+        return ResetResult(
             pd.cluster_id,
             chain.backups,
             chain.end_ts,
@@ -228,8 +228,8 @@ def put_back(
         )
 
 
-def check_put_back(preview: ClusterRequest) -> None:
-    """Raise the errors of `put_back` that a log's changes to rows cannot resolve.
+def check_reset(preview: ClusterRequest) -> None:
+    """Raise the errors of `reset` that a log's changes to rows cannot resolve.
 
     `preview` selects a backup without these changes. Warnings are left to the restore.
     """
@@ -238,7 +238,7 @@ def check_put_back(preview: ClusterRequest) -> None:
         _check_backup(chain, preview)
         with PdClient(preview.pd, preview.tls) as pd:
             check_stores(pd, lambda message: None)
-            _OverwriteRun(preview, chain, pd, lambda message: None, lambda progress: None)
+            _ResetRun(preview, chain, pd, lambda message: None, lambda progress: None)
 
 
 def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
@@ -264,7 +264,7 @@ def _check_backup(chain: ChainReader, request: ClusterRequest) -> None:
         ).advising(Advice("To leave those keys unchanged", {Flag.ALLOW_GAPS: True}))
 
 
-class _OverwriteRun:
+class _ResetRun:
     """Compares a backup chain with the cluster as of `ts`, and writes the differences."""
 
     def __init__(
@@ -285,13 +285,13 @@ class _OverwriteRun:
         self.ts = pd.tso()
         asked = KeySet.of([what.keys])
         if not meta.is_raw_kv:
-            self._scope = find_overwrite_scope(chain, self._reader(self.ts), what)
+            self._scope = find_reset_scope(chain, self._reader(self.ts), what)
         elif what.tables is not None:
             raise UsageError(
                 "cannot use --filter: the backup contains RawKV data, not tables. Omit --filter"
             )
         else:
-            self._scope = OverwriteScope(asked & chain.coverage.complete_keys)
+            self._scope = ResetScope(asked & chain.coverage.complete_keys)
         self.keys_read = self._scope.keys | (SCHEMA_KEYS if self._scope.tables else NO_KEYS)
         check_keyspaces(request, chain, self._scope.keys, warn, self._reader(self.ts))
         warn_of_other_application(chain, self._scope.keys, warn)
@@ -325,14 +325,14 @@ class _OverwriteRun:
                 pass
         return 0
 
-    def _changes(self, part: _Overwriter, counts: Counts) -> Iterator[PairBatch]:
+    def _changes(self, part: _ResetPart, counts: Counts) -> Iterator[PairBatch]:
         """Yield the changes to write, and note what they mean for TTL and foreign keys."""
         for batch in part.changes(self.ts, counts):
             self.expiry.add(batch)
             self.orphans.add(batch)
             yield batch
 
-    def _choose_ingestion(self, part: _Overwriter) -> bool:
+    def _choose_ingestion(self, part: _ResetPart) -> bool:
         """Return whether large changes are ingested, and not written in several transactions.
 
         Raise UsageError if both are unsafe, unless the hazards of ingestion are overruled.
@@ -365,7 +365,7 @@ class _OverwriteRun:
         self._warn_of_subscribers(part)
         return True
 
-    def _find_moved_unique_value(self, part: _Overwriter, found: Subscribers) -> TableInfo | None:
+    def _find_moved_unique_value(self, part: _ResetPart, found: Subscribers) -> TableInfo | None:
         """Return a replicated table in which a unique value has another row than in the backup.
 
         Only then can two rows have the same value between two transactions.
@@ -379,7 +379,7 @@ class _OverwriteRun:
                 return table
         return None
 
-    def _warn_of_subscribers(self, part: _Overwriter) -> None:
+    def _warn_of_subscribers(self, part: _ResetPart) -> None:
         """Warn about each log backup task and changefeed that misses the ingested changes."""
         for each in find_subscribers(self._pd).of_keys(part.keys, self._names or None):
             self._warn(describe_bypass(each, "the changes"))
@@ -392,7 +392,7 @@ class _OverwriteRun:
         """
         return max([self._write(part) for part in self._parts()], default=0)
 
-    def _parts(self) -> Iterator[_Overwriter]:
+    def _parts(self) -> Iterator[_ResetPart]:
         """Group the keys to restore by the TiKV API version that their requests must use.
 
         Yield one object per group, which compares and writes the keys of that group.
@@ -401,14 +401,14 @@ class _OverwriteRun:
         for api_version, mode in layout.modes:
             if keys := self._scope.keys & KeySet.of([mode]):
                 stores = StoreClient(self._pd, api_version, is_raw=layout.has_plain_keys)
-                yield _Overwriter(
+                yield _ResetPart(
                     self._chain, layout, self._pd, stores, keys, self._on_scanned, time.time()
                 )
 
     def _reader(self, ts: int) -> Reader:
         return Reader(self._layout, self._pd, ts)
 
-    def _write(self, part: _Overwriter) -> int:
+    def _write(self, part: _ResetPart) -> int:
         counts, commit_ts = Counts(), 0
         part.wait_for_locks(self.ts)
         changes = self._changes(part, counts)
@@ -427,7 +427,7 @@ class _OverwriteRun:
             self._compare_again(part)
         return commit_ts
 
-    def _compare_again(self, part: _Overwriter) -> None:
+    def _compare_again(self, part: _ResetPart) -> None:
         """Compare the restored keys with the backup once more, after writing them.
 
         Raise ClusterError if other clients wrote to the keys or altered the tables meanwhile.
@@ -457,7 +457,7 @@ class _OverwriteRun:
             )
             raise
 
-    def _commit(self, part: _Overwriter, changes: Sequence[Change]) -> int:
+    def _commit(self, part: _ResetPart, changes: Sequence[Change]) -> int:
         """Write the changes in one transaction, and return its commit timestamp."""
         transaction = Transaction(part.stores, self.ts, changes, self._request.what.fetching.jobs)
 
@@ -475,7 +475,7 @@ class _OverwriteRun:
                 transaction.roll_back()
             raise
 
-    def _write_large(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
+    def _write_large(self, part: _ResetPart, changes: Iterator[PairBatch]) -> int:
         """Write changes that exceed one transaction, and return their last commit timestamp."""
         is_ingested = self._choose_ingestion(part)
         lock = part.find_live_lock()
@@ -492,7 +492,7 @@ class _OverwriteRun:
         self._warn_of_subscribers(part)
         return commit_ts
 
-    def _commit_in_steps(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
+    def _commit_in_steps(self, part: _ResetPart, changes: Iterator[PairBatch]) -> int:
         """Write the changes in short transactions, and return the last commit timestamp."""
         request, jobs = self._request, self._request.what.fetching.jobs
         space, commit_ts = Space(request, part.stores, is_in_use=True), 0
@@ -510,7 +510,7 @@ class _OverwriteRun:
                     commit_ts = max(commit_ts, running.popleft().result())
             return max([commit_ts, *(each.result() for each in running)])
 
-    def _load(self, part: _Overwriter, changes: Iterator[PairBatch]) -> int:
+    def _load(self, part: _ResetPart, changes: Iterator[PairBatch]) -> int:
         """Ingest the changes as batches of SST files, and return their commit timestamp."""
         request, jobs = self._request, self._request.what.fetching.jobs
         ts = self._pd.tso()
@@ -541,11 +541,11 @@ class _OverwriteRun:
         return ts
 
 
-class _Overwriter(Struct, frozen=True):
+class _ResetPart(Struct, frozen=True):
     """Compares a set of key ranges with the backup, and writes the differences to the cluster.
 
     All of its requests use one TiKV API version. A restore into an API V2 cluster can need several
-    `_Overwriter` objects, because TiDB's keys need V1 requests and other keys need V2 requests.
+    `_ResetPart` objects, because TiDB's keys need V1 requests and other keys need V2 requests.
     """
 
     chain: ChainReader

@@ -1,0 +1,1 @@
+"""The steps of `restore --tidb` that come before the load, and the plain form of the last one."""
