@@ -110,8 +110,8 @@ def test_a_restore_is_resumed_after_each_statement(cluster, monkeypatch):
     print(*sorted(seen), sep="\n")
     assert not [each for each in warnings if "loaded again" in str(each)]
     assert any("RENAME INDEX" in each for each in seen)
-    assert [replace(each, new_name="") for each in result.tables] == [
-        replace(each, new_name="") for each in expected.tables
+    assert [replace(each, new_name="", checks=()) for each in result.tables] == [
+        replace(each, new_name="", checks=()) for each in expected.tables
     ]
     assert not result.left_out
     assert not result.is_different
@@ -134,6 +134,7 @@ _CHANGES = {
 @pytest.mark.parametrize("change", _CHANGES)
 def test_a_changed_temporary_table_is_loaded_again(cluster, monkeypatch, change):
     request, warnings = request_for(cluster, "shop.parted", "changed"), []
+    request = replace(request, into=replace(request.into, read_back=True))
     with cluster.sql() as sql:
         sql.run("DROP DATABASE IF EXISTS changed")
         with monkeypatch.context() as patch, pytest.raises(ClusterError, match="interrupted"):  # noqa: PT012

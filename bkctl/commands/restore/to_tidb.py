@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -181,6 +182,7 @@ def _document(request: ClusterRequest, result: TablesResult) -> dict[str, object
                 "left_out": each.left_out,
                 "written_for": list(each.written_for),
                 "copied_to": each.copied_to,
+                "checks": list(each.checks),
                 "enable_ttl": each.enable_ttl,
             }
             for each in result.tables
@@ -232,10 +234,20 @@ def _print(page: Page, request: ClusterRequest, result: TablesResult, *, dry_run
     if result.pairs_read is not None:
         equal = "" if result.is_different else ", matching the backup"
         page.line(f"  read    {result.pairs_read:,} key-value pairs{equal}")
+    _print_checks(page, restored)
     damage_report.print_ranges(page, result.plan)
     _print_tables(page, result.tables)
     for finding in result.findings[:_MAX_SHOWN]:
         page.line(f"  {finding}")
+
+
+def _print_checks(page: Page, tables: Sequence[RestoredTable]) -> None:
+    from bkctl.restore.tidb.model import ADMIN_CHECK, COMPARISON
+
+    names = {COMPARISON: "the comparison with the backup", ADMIN_CHECK: "ADMIN CHECK TABLE"}
+    for checks, count in Counter(each.checks for each in tables if each.checks).items():
+        passed = " and ".join(names[each] for each in checks)
+        page.line(f"  checked {format_count(count, 'table')} by {passed}")
 
 
 def _print_put_back(page: Page, statements: Sequence[str], file: Path | None) -> None:

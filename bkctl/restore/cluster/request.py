@@ -31,7 +31,7 @@ class ClusterRequest(Struct, frozen=True):
     - `resume`: continue an interrupted restore.
     - `checkpoint_storage`: where its progress is recorded, or None for the default directory.
     - `read_back`: afterwards, compare the cluster's data with the backup. If it is None, that is
-      done wherever no client can have written.
+      done wherever no client can have written, and TiDB does not check exact copies of tables.
     - `region_size`: the approximate size in bytes to which Regions are split.
     - `deadline`: how many seconds to retry a Region that rejects data.
     - `disable_ttl`: restore TiDB's tables with TTL_ENABLE='OFF'.

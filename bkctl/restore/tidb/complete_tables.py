@@ -64,6 +64,7 @@ class TableCompleter:
     that a limit of the cluster has stopped.
 
     The rows of such a table are always counted, and those of the others if `counts_rows`.
+    ADMIN CHECK TABLE runs for the tables `to_check`, and `checked` has those that have passed it.
     """
 
     def __init__(
@@ -73,15 +74,15 @@ class TableCompleter:
         checkpoint: Checkpoint[Progress],
         is_replicated: Callable[[ChosenTable], bool],
         *,
-        checks_indexes: bool,
+        to_check: Collection[TableName],
         counts_rows: bool,
     ) -> None:
-        self._checks_indexes, self._counts_rows = checks_indexes, counts_rows
+        self._to_check, self._counts_rows = to_check, counts_rows
         self._sql, self._tables, self._checkpoint = sql, tables, checkpoint
         self._is_replicated = is_replicated
         self.changed: list[str] = []
         self._omitted: list[LeftSql] = []
-        self.check_seconds = 0.0
+        self.check_seconds, self.checked = 0.0, set[TableName]()
         self.counters: dict[TableName, Table] = {}
 
     def complete(
@@ -109,7 +110,7 @@ class TableCompleter:
             with self._checkpoint.changing():
                 record.findings = tuple(map(unmarked, self.changed[known:]))
                 record.omitted = tuple(self._omitted)
-                if self._checks_indexes and not record.findings:
+                if each.new_name in self._to_check and not record.findings:
                     record.stage = Stage.CHECKED
                 record.keep_notes(self._tables.notes[each.new_name])
             if not each.table.temp_table_type:
@@ -231,12 +232,16 @@ class TableCompleter:
             elif count != rows:
                 return f"the restored table has {count:,} rows, but the backup has {rows:,}"
             # TiDB cannot check temporary tables, and stores no rows of them.
-            if self._checks_indexes and not is_checked and not each.table.temp_table_type:
+            is_wanted = each.new_name in self._to_check and not each.table.temp_table_type
+            if is_wanted and is_checked:
+                self.checked.add(each.new_name)
+            elif is_wanted:
                 started_at = time.monotonic()
                 statement = f"ADMIN CHECK TABLE {quoted(*each.new_name)}"
                 try:
                     with self._unless_limited(each, "its indexes", statement):
                         self._check_in_zone(each)
+                        self.checked.add(each.new_name)
                 finally:
                     self.check_seconds += time.monotonic() - started_at
         except StatementRejectedError as e:

@@ -18,6 +18,8 @@ from bkctl.user_data import private, unmarked
 from bkctl.verdict.notice import Message
 from bkctl.verify.files.file import Finding
 
+COMPARISON, ADMIN_CHECK = "comparison", "admin_check"
+
 
 class Flashback(Struct, frozen=True):
     """The `statements` with which TiDB brings back selected `tables` of one database.
@@ -87,6 +89,7 @@ class RestoredTable(Struct, frozen=True):
     - `written_for`: the subscribers, or the TiKV release, for which it is written as transactions.
     - `enable_ttl`: the statement that turns its TTL on, if the restore has left that off.
     - `copied_to`: the log backup task whose storage gets its ingested files.
+    - `checks`: those that it has passed, of `COMPARISON` and `ADMIN_CHECK`.
     """
 
     old_name: str
@@ -101,6 +104,7 @@ class RestoredTable(Struct, frozen=True):
     written_for: tuple[str, ...] = ()
     enable_ttl: str = ""
     copied_to: str = ""
+    checks: tuple[str, ...] = ()
 
 
 class Orphans(Struct, frozen=True):

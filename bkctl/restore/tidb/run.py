@@ -44,8 +44,11 @@ from bkctl.restore.plan import planning
 from bkctl.restore.tidb.complete_tables import TableCompleter
 from bkctl.restore.tidb.load_methods import LoadMethods
 from bkctl.restore.tidb.loading.load import LAYOUT, TableLoader
+from bkctl.restore.tidb.loading.soundness import is_sound
 from bkctl.restore.tidb.loading.verify import TableVerifier
 from bkctl.restore.tidb.model import (
+    ADMIN_CHECK,
+    COMPARISON,
     Orphans,
     RestoredTable,
     TablesRequest,
@@ -98,6 +101,7 @@ class _Done(Struct, frozen=True):
     """What the steps from the load on have found, with the `methods` for the last subscribers.
 
     A table with one of the `problems` keeps its temporary name. `changed` is left to the user.
+    `checks` has the tables that each check has covered.
     """
 
     methods: LoadMethods
@@ -108,6 +112,8 @@ class _Done(Struct, frozen=True):
     orphans: Sequence[Orphans] = ()
     ttl_errors: Mapping[TableName, str] = {}
     sizes: Mapping[TableName, TableSize] = {}
+    checks: Mapping[str, Collection[TableName]] = {}
+    exact_copies: Collection[TableName] = ()
 
 
 def plan_tables(request: TablesRequest) -> TablesResult:
@@ -211,7 +217,8 @@ def _load(
         return _Done(checked.methods)
     job.warn(routine(f"the tables are loaded; {VERIFYING}"))
     verifier.run(workers, job.borders, advance)
-    return _Done(checked.methods, verifier.problems, verifier.pairs)
+    done = _Done(checked.methods, verifier.problems, verifier.pairs)
+    return replace(done, checks={COMPARISON: verifier.tables}, exact_copies=verifier.exact_copies)
 
 
 def _verifier(job: Job, created: dict[TableName, Table]) -> TableVerifier | None:
@@ -259,7 +266,7 @@ def _complete(checked: Checked, created: dict[TableName, Table], loaded: _Done) 
         job.tables,
         job.checkpoint,
         checked.methods.is_replicated,
-        checks_indexes=verifies,
+        to_check=_tables_to_check(job, loaded.exact_copies) if verifies else (),
         counts_rows=checked.earlier.continues and not verifies,
     )
     with sql_phase("looking for foreign keys that refer to the restored tables"):
@@ -285,7 +292,18 @@ def _complete(checked: Checked, created: dict[TableName, Table], loaded: _Done) 
         if low := list(find_low_counters(completer.counters.get(name, found), found)):
             problems.setdefault(name, "; ".join(low))
     methods, seconds = _check_renames(checked, problems), completer.check_seconds
-    return _Done(methods, problems, loaded.pairs_read, seconds, completer.changed, orphans)
+    done = _Done(methods, problems, loaded.pairs_read, seconds, completer.changed, orphans)
+    return replace(done, checks={**loaded.checks, ADMIN_CHECK: completer.checked})
+
+
+def _tables_to_check(job: Job, exact_copies: Collection[TableName]) -> set[TableName]:
+    """Return the tables in which ADMIN CHECK TABLE can find more than the comparison has."""
+    is_trusted = not job.request.into.read_back and is_sound(job.request.into.what, job.plan)
+    return {
+        each.new_name
+        for each in job.tables.with_rows
+        if not (is_trusted and each.new_name in exact_copies and job.source.is_whole(each))
+    }
 
 
 def _note_next_id(job: Job, each: ChosenTable, table: Table) -> None:
@@ -405,6 +423,7 @@ def _result(checked: Checked, done: _Done, started_at: float) -> TablesResult:
                 () if left_out else done.methods.written_for(each),
                 private(set_ttl(quoted(*name), is_on=True)) if needs_ttl else "",
                 "" if left_out else done.methods.copied_to(each),
+                () if problem else tuple(e for e, own in done.checks.items() if name in own),
             )
         )
         if not job.records[name].is_exact:

@@ -44,7 +44,8 @@ def make(folder, cluster_id, start_ts=START_TS):
         tidb.create_database("shop")
         keys = [foreign_key("to_a", "a_parent", on_delete=2), foreign_key("to_c", "c_parent")]
         columns = [column(1, "id", 515 | AUTO_INCREMENT, 8), column(2, "v")]
-        own = {"a_parent": {"cols": columns}, "b_child": {"fk_info": keys}, "c_parent": {}}
+        own = {"a_parent": {"cols": columns}, "b_child": {"fk_info": keys}}
+        own["c_parent"] = {"max_col_id": 3}  # It has lost a column, so TiDB checks it.
         own["ids"] = {"sequence": sequence_info(), "cols": []}
         own["v"] = {"view": {"view_select": "SELECT 1"}}
         models = [tidb.create_table("shop", k, cache_table_status=0, **v) for k, v in own.items()]

@@ -206,7 +206,7 @@ def test_a_failure_prints_the_sql_that_drops_incomplete_tables(made: Made, tmp_p
             return tidb.answer(statement)
 
         sql.answer = answer
-        failed = restore(made, cluster, sql, "--filter", "shop.by_id")
+        failed = restore(made, cluster, sql, "--filter", "shop.by_id", "--verify")
         assert failed.code == 1, failed.stdout + failed.stderr
         assert "with --resume, and select the backup with --name all. " in failed.stderr
         assert "remove its incomplete objects with: DROP TABLE `shop`.`by_id_rest" in failed.stderr

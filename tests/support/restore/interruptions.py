@@ -41,7 +41,9 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Made:
         tidb.create_database("shop")
         columns = {"cols": [name_of("id")], "ref_cols": [name_of("id")]}
         key = {"fk_name": name_of("fk"), "ref_table": name_of("by_id"), "version": 1, **columns}
-        orders = tidb.create_table("shop", "orders", index_info=[index(1, "iv")], fk_info=[key])
+        own = {"index_info": [index(1, "iv")], "fk_info": [key]}
+        # It has lost a column, so TiDB checks it.
+        orders = tidb.create_table("shop", "orders", max_col_id=3, **own)
         parts = partitioned([tidb.new_id(), tidb.new_id()])
         rebuilt = index(1, "everywhere", is_global=True) | {"global_index_version": 1}
         by_id = tidb.create_table("shop", "by_id", partition=parts, index_info=[rebuilt])

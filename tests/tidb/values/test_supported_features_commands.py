@@ -214,7 +214,7 @@ def test_the_ordinary_check_decides_if_the_fast_check_cannot_run(
 ) -> None:
     with target(made, tmp_path) as into:
         into.tidb.is_fast_check_broken, into.tidb.problem = True, problem
-        assert problem in into.restore("plain", code=code).stdout
+        assert problem in into.restore("plain", options=("--verify",), code=code).stdout
         assert len(into.sent("ADMIN CHECK TABLE")) == 2
 
 

@@ -3,7 +3,7 @@
 Partitions, indexes and columns are matched by name. Both sides are reduced to a SHA-256 of the keys
 after their prefix, and of the rows' decoded columns. A row that was already corrupt in the source
 is compared as bytes. Index values can contain IDs, so they are compared only if those are
-unchanged; ADMIN CHECK TABLE compares them with the rows in any case.
+unchanged; otherwise ADMIN CHECK TABLE compares them with the rows.
 
 A range is compared in the job that loads it, if that reads exactly the same files and keys. The job
 hashes the pairs before and after they are rewritten, and TiKV's checksum must be that of the
@@ -230,12 +230,35 @@ def _stores_alike(old: Table | None, new: Table | None) -> bool:
     return ours == theirs and old.pk_is_handle == new.pk_is_handle and not has_defaults
 
 
+def _is_exact_copy(old: Table, new: Table) -> bool:
+    """Return whether all bytes of two tables are compared, and mean the same in both.
+
+    A global index has partition IDs. An expression's value depends on the server and its time zone.
+    """
+    ours, theirs = (
+        {
+            e.name.folded: (e.is_unique, [(one.offset, one.length) for one in e.columns])
+            for e in stored_indexes(table)
+        }
+        for table in (old, new)
+    )
+    return (
+        _stores_alike(old, new)
+        and ours == theirs
+        and not any(each.is_global or each.condition for each in (*old.indexes, *new.indexes))
+        and not any(each.is_virtual or each.hidden for each in old.columns)
+    )
+
+
 def _read_back(host: HostContext, comparisons: Sequence[Comparison]) -> list[Outcome]:
     return [each.read_back(host) for each in comparisons]
 
 
 class TableVerifier:
-    """Compares new tables with a chain. `problems` says how they differ, by their final names."""
+    """Compares new tables with a chain. `problems` says how they differ, by their final names.
+
+    `tables` are all that it compares. The `exact_copies` among them must have the backup's bytes.
+    """
 
     def __init__(self, what: RestoreRequest, chain: LoadedChain) -> None:
         self._excerpts = Excerpts(chain, what.backup.cipher)
@@ -245,12 +268,16 @@ class TableVerifier:
         self._parts: dict[TablePart, _Part] = {}
         self._compared, self._read = set[KeyRange](), Reading()
         self.problems: dict[TableName, str] = {}
+        self.tables, self.exact_copies = set[TableName](), set[TableName]()
         self.pairs = 0
 
     def add(self, name: TableName, info: TableInfo, new: Table, rebuilt: Collection[int]) -> None:
         """Expect the backup's table `info` in `new`, except for the indexes that TiDB builds."""
         old = with_read_time(read_known_model(info.document), self._end_ts)
         models = replace(old, partition=None), replace(new, partition=None)
+        self.tables.add(name)
+        if not rebuilt and _is_exact_copy(old, new):
+            self.exact_copies.add(name)
         new_ids = {each.name.folded: each.id for each in new.partitions}
         whole = [("", old.id, new.id)]
         places = [
