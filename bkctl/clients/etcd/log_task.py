@@ -28,6 +28,7 @@ class TaskInfo(Struct, frozen=True):
 
     `scheme` is that of the storage's URL, or "" if it is unknown. `settings` has its `path`, or
     its `bucket`, its `prefix` and those URL options that say where and how files are stored.
+    TiKV encrypts a log that `is_encrypted`, and the storage service one that `has_storage_key`.
     """
 
     name: str = ""
@@ -35,6 +36,7 @@ class TaskInfo(Struct, frozen=True):
     scheme: str = ""
     settings: tuple[tuple[str, str], ...] = ()
     is_encrypted: bool = False
+    has_storage_key: bool = False
 
 
 def read_tasks(pd: PdClient) -> Iterator[tuple[TaskInfo, list[tuple[bytes, bytes]]]]:
@@ -66,6 +68,6 @@ def _parse(name: str, stored: bytes) -> TaskInfo:
     scheme = info.storage.WhichOneof("backend") or ""
     fields = getattr(info.storage, scheme).ListFields() if scheme else ()
     settings = tuple((f.name.replace("_", "-"), e) for f, e in fields if isinstance(e, str))
-    has_key = bool(info.security_config.WhichOneof("encryption"))
-    is_encrypted = has_key or info.storage.azblob.HasField("encryption_key")
-    return TaskInfo(name, info.start_ts, scheme, settings, is_encrypted)
+    is_encrypted = bool(info.security_config.WhichOneof("encryption"))
+    has_storage_key = info.storage.azblob.HasField("encryption_key")
+    return TaskInfo(name, info.start_ts, scheme, settings, is_encrypted, has_storage_key)

@@ -435,7 +435,7 @@ def _log_history(
     cipher = sources.encryption.cipher()
     wait_for_source(sources, start_ts, end_ts)
     with contextlib.ExitStack() as stack:
-        log = stack.enter_context(sources.log.open())
+        log = stack.enter_context(sources.log.open(cipher))
         checkpoint, later = log.range.end_ts, None
         latest, start_ts = _latest_start(start_ts, end_ts), int(start_ts)
         if end_ts is not None:

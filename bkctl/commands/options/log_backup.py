@@ -17,6 +17,7 @@ from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
+    from bkctl.codec.encryption.cipher import Cipher
     from bkctl.pitr.log.backup import LogBackup
     from bkctl.pitr.log.keys import LogKeys
     from bkctl.storage.url import StorageSpec
@@ -83,10 +84,13 @@ class LogOptions(OptionGroup, frozen=True):
         KEY_FILE,
     ] = None
 
-    def spec(self) -> StorageSpec:
-        """Parse the --log URL. Raise UsageError if it is invalid."""
+    def spec(self, cipher: Cipher | None = None) -> StorageSpec:
+        """Parse the --log URL. Raise UsageError if it is invalid.
+
+        `cipher` has the backups' keys, which decrypt the files that restores have left in the log.
+        """
         assert self.log_url is not None
-        return parse_storage_option(self.log_url)
+        return parse_storage_option(self.log_url, cipher)
 
     def keys(self) -> LogKeys:
         """Return the log backup's decryption keys; raise UsageError if a key is invalid."""
@@ -95,14 +99,14 @@ class LogOptions(OptionGroup, frozen=True):
         return LogKeys(self._data_key(), self._master_key())
 
     @contextlib.contextmanager
-    def open(self) -> Iterator[LogBackup]:
+    def open(self, cipher: Cipher | None = None) -> Iterator[LogBackup]:
         """Open the log backup at --log for the duration of a `with` block."""
         from bkctl.pitr.log.backup import open_log
         from bkctl.storage.url import open_storage
 
-        keys = self.keys()
-        with open_storage(self.spec()) as storage:
-            opened = open_log(storage, keys, self.spec())
+        keys, spec = self.keys(), self.spec(cipher)
+        with open_storage(spec) as storage:
+            opened = open_log(storage, keys, spec)
             for message in opened.warnings():
                 log.warning("note", message)
             yield opened

@@ -64,7 +64,7 @@ def replayed(
         # The log's connections are closed before the command forks its workers.
         with (
             closing(TransferLine(progress)) as line,
-            options.open() as log_backup,
+            options.open(request.backup.cipher) as log_backup,
             running_cluster(pd, tls, log_backup) as cluster,
             advising_skip_damaged(is_set=skips_damaged),
         ):

@@ -138,7 +138,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
     ctx.with_resource(sqlite_files_in(options.access.work_dir))
 
     def verify_log(repository: Verifier | None = None) -> Verification:
-        with open_verifier(log_backup.spec()) as verifier:
+        with open_verifier(log_backup.spec(cipher)) as verifier:
             found = verifier.verify_log(repository=repository)
         # The range of a damaged log ends at the damage, and not at its checkpoint.
         times = None if found.damages else found.log.times
@@ -150,7 +150,7 @@ def verify(ctx: typer.Context, *, options: VerifyOptions) -> None:
         place = None if stores.remote is None else ReadPlace(reason=LOG_IS_LOCAL)
         run.add(structs.replace(verify_log(), read_on=place))
     else:
-        spec, log_spec = backups.spec(cipher), log_backup.spec() if has_log else None
+        spec, log_spec = backups.spec(cipher), log_backup.spec(cipher) if has_log else None
         with open_verifier(spec) as verifier, stores.reached(spec, log_spec) as (reached, readers):
             verifier.workers.hosts = readers
             chosen, newest = (

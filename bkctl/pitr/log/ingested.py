@@ -5,16 +5,21 @@ gets their keys under the new IDs, as if all were committed when the restore fin
 between the base backup and the log: a logged write to a key wins, whatever its time.
 
 The runs of a resumed restore can have the same keys, so files may overlap.
+
+bkctl can encrypt its copies with the key of the cluster's backups. Such a file has the key's
+fingerprint in its name. An IV proves nothing, because TiKV gives one to plaintext files too.
 """
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import reduce
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec import Struct
@@ -24,19 +29,27 @@ from bkctl.codec.batch_join import aligned
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs
 from bkctl.codec.string_assembly import concatenated, repeated
-from bkctl.errors import CorruptionError
+from bkctl.errors import CorruptionError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX
 from bkctl.pitr.log.metadata import is_log_path
 from bkctl.pitr.log.part_reader import DamagedLogError
 from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.encryption import DecryptingReader
 from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
-from bkctl.storage.base import NotFoundError
+from bkctl.storage.base import NotFoundError, RandomReader
 from bkctl.tidb.tablecodec import table_of, table_prefix
 
+if TYPE_CHECKING:
+    from bkctl.codec.encryption.cipher import Cipher
+
+KEY_MARK = "_key-"
+"""Precedes the fingerprint in the name of an encrypted file."""
+
+_KEY_CHECK = re.compile(rf"{KEY_MARK}([0-9a-f]{{16}})_[^/]*$")
 _PREFIX_SIZE = len(table_prefix(0))
 _BATCH_BYTES = 1 << 20
 _BATCHES_BEFORE_SEEK = 2
@@ -54,15 +67,43 @@ class CopiedFile(Struct, frozen=True, array_like=True):
     size: int
     sha256: bytes
     keys: KeyRange
+    iv: bytes = b""
+
+    @property
+    def key_check(self) -> str:
+        """The fingerprint of the file's key, or "" if it is not encrypted."""
+        return match[1] if (match := _KEY_CHECK.search(self.name)) else ""
+
+    def cipher(self, log: BackupDir) -> Cipher | None:
+        """Return the file's key, if it is among those of the log's storage."""
+        given = log.storage.meta_cipher
+        return given.of(self.key_check) if given and self.key_check in given.check_values else None
+
+    def _plain(self, stored: RandomReader, log: BackupDir) -> RandomReader:
+        if not self.key_check:
+            return stored
+        if (cipher := self.cipher(log)) is None:
+            raise UsageError(
+                f"{log.where}: a restore has copied encrypted files into the log, which need the "
+                f"backups' key with the fingerprint {self.key_check}; specify it with "
+                "--crypter.method and --crypter.key-file, which you can repeat"
+            )
+        try:
+            return DecryptingReader(stored, cipher, self.iv)
+        except ValueError as e:
+            raise CorruptionError(str(e)) from None
 
     @contextmanager
     def opened(self, log: BackupDir) -> Iterator[SstReader]:
-        """Open the file, and raise DamagedLogError if it, or a read in the block, shows damage."""
+        """Open the file, and raise DamagedLogError if it, or a read in the block, shows damage.
+
+        Raise UsageError if its key is missing.
+        """
         try:
             with log.open_file(self.name) as stored:
                 if self.size and stored.size != self.size:
                     raise CorruptionError(f"it has {stored.size} bytes, not {self.size}")
-                sst = SstReader(stored, "SST format")
+                sst = SstReader(self._plain(stored, log), "SST format")
                 # Readers skip files by these bounds, which have no checksum.
                 first = next(sst.entries(None, ahead=False), None)
                 is_below = first is not None and first[0] < _data_key(self.keys.start_key)
@@ -132,7 +173,8 @@ def files_of(run: IngestedSSTs) -> list[IngestedFile]:
             or (is_rewritten and table_id not in new_ids)
         ):
             raise CorruptionError("it describes an invalid SST file")
-        file = CopiedFile(each.name, each.size, each.sha256, KeyRange(each.start_key, each.end_key))
+        keys = KeyRange(each.start_key, each.end_key)
+        file = CopiedFile(each.name, each.size, each.sha256, keys, each.cipher_iv)
         (writes if family == "write" else values)[table_id].append(file)
     found = []
     for table_id, own in writes.items():

@@ -7,16 +7,20 @@ The record is written unfinished before any file, and again when all are ingeste
 files only if it is finished, and its time lies between the base backup and the target time. In
 between, each loaded key range lists its files in an object beside them, so that neither the
 checkpoint nor the memory grows. Source: br/pkg/restore/snap_client/pitr_collector.go.
+
+The files can be encrypted like those of a backup. br reads only a plaintext record.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from functools import lru_cache, partial
 from itertools import batched
 from pathlib import Path
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from msgspec import Struct
@@ -24,6 +28,7 @@ from msgspec import Struct
 from bkctl.codec.proto.backup_pb2 import File
 from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs, RewrittenTableID
 from bkctl.mvcc.format.keys import split_versioned
+from bkctl.pitr.log.ingested import KEY_MARK
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backupmeta.proto_fields import parsed
 from bkctl.repository.read.file_batches import Records, decode_pairs
@@ -34,8 +39,12 @@ from bkctl.restore.into_log.task_storage import RESTORES_FOLDER
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.read.record_batches import record_columns
 from bkctl.storage.base import NotFoundError, Storage, map_concurrently
+from bkctl.storage.scratch import TRAILER_SIZE
 from bkctl.storage.spec import StorageSpec
 from bkctl.verify.files.file import DEFAULT, WRITE
+
+if TYPE_CHECKING:
+    from bkctl.codec.encryption.cipher import Cipher
 
 _LISTS_AT_A_TIME = 256
 _opened = lru_cache(maxsize=1)(open_log)
@@ -46,6 +55,7 @@ class RangeCopy(Struct, frozen=True):
 
     spec: StorageSpec
     stem: str
+    cipher: Cipher | None
 
     def load(self, loader: Loader, files: Sequence[RecordFile]) -> list[File]:
         """Ingest one batch of `files`, copy its pairs into the log, and return their entries.
@@ -67,10 +77,14 @@ class RangeCopy(Struct, frozen=True):
 
             pairs = decode_pairs(read(WRITE), b"", partial(read, DEFAULT))
             folder = stack.enter_context(PrivateFolder("bkctl-copy-", files[0].path.parent))
-            for copies in write_records(pairs, ts, folder, 2 * PIECE_BYTES, sums=True):
+            cipher = self.cipher
+            key = f"{KEY_MARK}{cipher.check_value}" if cipher else ""
+            for copies in write_records(
+                pairs, ts, folder, 2 * PIECE_BYTES, cipher=cipher, sums=True
+            ):
                 for file in copies:
                     # A range that is loaded again must not replace the files that its list names.
-                    entries.append(_entry(file, f"{self.stem}_{ts}_{file.path.name}", ts))
+                    entries.append(_entry(file, f"{self.stem}_{ts}{key}_{file.path.name}", ts))
                     _opened(self.spec).save_file(entries[-1].name, file.path)
         return entries
 
@@ -80,11 +94,15 @@ class RangeCopy(Struct, frozen=True):
 
 
 def _entry(file: RecordFile, name: str, ts: int) -> File:
-    assert file.cipher is None
+    """Return the entry of a file, and move its IV there from the file's end, as br expects."""
     assert file.summary is not None
     first, last, totals = file.summary
-    with temp_file_errors(file.path.parent), file.path.open("rb") as content:
-        sha256, size = hashlib.file_digest(content, "sha256").digest(), content.tell()
+    with temp_file_errors(file.path.parent), file.path.open("r+b") as content:
+        end = content.seek(-TRAILER_SIZE if file.cipher else 0, os.SEEK_END)
+        iv = content.read()
+        content.truncate(end)
+        content.seek(0)
+        sha256 = hashlib.file_digest(content, "sha256").digest()
     return File(
         name=name,
         sha256=sha256,
@@ -96,15 +114,20 @@ def _entry(file: RecordFile, name: str, ts: int) -> File:
         total_kvs=totals.total_kvs,
         total_bytes=totals.total_bytes,
         cf=file.family,
-        size=size,
+        size=end,
+        cipher_iv=iv,
     )
 
 
 class RecordId(Struct, frozen=True):
-    """The start and the UUID of a restore's record, which a resumed run keeps."""
+    """The start and the UUID of a restore's record, which a resumed run keeps.
+
+    `key_check` is the fingerprint of its files' key, or "" if they are not encrypted.
+    """
 
     start_ts: int
     uuid: UUID
+    key_check: str = ""
 
 
 class LogRecord:
@@ -141,9 +164,9 @@ class LogRecord:
         self._storage.write(self._name, self._without_files((), 0))
         name_restore(self._spec, self._name, str(self._id.uuid), wait)
 
-    def copy_of(self, label: str) -> RangeCopy:
+    def copy_of(self, label: str, cipher: Cipher | None = None) -> RangeCopy:
         """Return the place for the files of the key range `label`."""
-        return RangeCopy(self._spec, f"{self._files}/{label}")
+        return RangeCopy(self._spec, f"{self._files}/{label}", cipher)
 
     def finish(
         self,

@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import uuid
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -37,6 +38,7 @@ from bkctl.storage.spec import StorageSpec
 
 RESTORES_FOLDER = f"{LOG_DATA_FOLDER}/ext_backups"
 _MOST_META_BYTES = 1 << 20
+_PROBE = "bkctl-probe-"
 # The URL options that say how the user reaches a service, and not how files are stored there.
 _ACCESS = frozenset(
     [
@@ -73,6 +75,16 @@ def check_writable(spec: StorageSpec) -> None:
             storage.write(name, b"2")
         finally:
             storage.delete(name)
+
+
+def remove_probes(spec: StorageSpec) -> None:
+    """Delete the test files that killed runs have left in a log.
+
+    At worst, a restore that is using its own at this moment writes transactions.
+    """
+    with suppress(StorageError), open_log(spec) as storage:  # They do no harm.
+        left = (each for each in storage.list_names(LOG_DATA_FOLDER) if each.startswith(_PROBE))
+        storage.delete_all([f"{LOG_DATA_FOLDER}/{each}" for each in left])
 
 
 class TaskStorageFinder(Struct, frozen=True):
@@ -163,7 +175,7 @@ class TaskStorageFinder(Struct, frozen=True):
 
 
 def _probe_name() -> str:
-    return f"{LOG_DATA_FOLDER}/bkctl-probe-{uuid.uuid4().hex}"
+    return f"{LOG_DATA_FOLDER}/{_PROBE}{uuid.uuid4().hex}"
 
 
 def _endpoint(spec: StorageSpec) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
+from contextlib import nullcontext
 from itertools import groupby, pairwise
 from pathlib import Path
 
@@ -118,7 +119,7 @@ class LogChecker:
         self._found = LogCheck()
         self._table_ids = Counter[int]()  # with their numbers of records
         self._damaged_from = MAX_TS
-        self._has_restores = False
+        self._has_restores, self._missing_keys = False, set[str]()
         self._first_needed = 0  # The oldest start timestamp of a commit in the range.
         # The parts of each missing file, reduced to their times.
         self._absent: dict[str, list[_FileTimes]] = {}
@@ -275,6 +276,11 @@ class LogChecker:
                 f"and partitions that it loaded ({len(ids):,}, IDs {min(ids, default=0)} to "
                 f"{max(ids, default=0)}) {state}"
             )
+        self._found.notices += (
+            "only the hashes of a restore's encrypted files were checked; reading them needs the "
+            f"backups' key with the fingerprint {each}, as --crypter.key-file"
+            for each in sorted(self._missing_keys)
+        )
 
     def _check_ingested(self, restore: Restore) -> None:
         """Check the SST files that a finished restore has copied into the log."""
@@ -302,10 +308,15 @@ class LogChecker:
             return ""
         self._found.files_read += 1
         self._found.checked_bytes += stored.size
+        log = self._backup_dir
+        if lacks_key := bool(file.key_check) and not (self._deep or file.cipher(log)):
+            self._missing_keys.add(file.key_check)
         try:
-            with file.opened(self._backup_dir), self._backup_dir.open_file(file.name) as reader:
-                if HashingReader(reader).digest() != file.sha256:
-                    raise CorruptionError("its SHA-256 does not match the metadata")
+            with nullcontext() if lacks_key else file.opened(log), log.open_file(file.name) as data:
+                if HashingReader(data).digest() != file.sha256:
+                    return "is corrupt: its SHA-256 does not match the metadata"
+        except NotFoundError:
+            return "is missing"
         except DamagedLogError as e:
             return e.what
         except UnreadableFileError as e:

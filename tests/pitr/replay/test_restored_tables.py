@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 from pathlib import Path
 
 import pytest
 
+from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs
 from bkctl.errors import DamagedBackupError
 from bkctl.history.sources.log import log_history
@@ -34,6 +36,7 @@ START, END, SHIFT = 12, 30, 3
 LONG = b"long" * 100
 RESTORED = {1: b"new", 2: b"new", 3: LONG, 4: b"new", 5: LONG}
 ROWS = TablePart(NEW)
+KEY, OTHER_KEY = Cipher("aes256-ctr", b"k" * 32), b"o" * 32
 LOADED = "br restore loaded table `shop`.`new`"
 
 
@@ -251,8 +254,32 @@ def test_a_listing_says_that_it_lacks_the_restored_rows(scene, start_ts, code):
     assert (done.code, "a restore loaded it" in done.stderr) == (code, bool(code)), done.stderr
 
 
-@pytest.mark.parametrize("selection", [("--txn", 50), ("--start-ts", 45, "--end-ts", 60)])
-def test_an_undo_returns_to_the_rows_that_bkctl_has_ingested(tmp_path, monkeypatch, selection):
+def encrypt(record: Path, log: Path) -> None:
+    """Encrypt a restore's files with `KEY`, and name them as bkctl does."""
+    run = IngestedSSTs.FromString(record.read_bytes())
+    run_folder = record.parent.relative_to(log)
+    for file in run.files:
+        file.cipher_iv, context = KEY.begin_file()
+        stored = context.update((log / file.name).read_bytes())
+        (log / file.name).unlink()
+        file.name = f"{run_folder}/sst_files/1_key-{KEY.check_value}_{Path(file.name).name}"
+        file.sha256 = hashlib.sha256(stored).digest()
+        (log / file.name).write_bytes(stored)
+    record.write_bytes(run.SerializeToString())
+
+
+def keys_in(folder: Path, *keys: bytes) -> list[object]:
+    options: list[object] = ["--crypter.method", "aes256-ctr"] if keys else []
+    for number, key in enumerate(keys):
+        (file := folder / f"{number}.key").write_text(key.hex())
+        file.chmod(0o600)
+        options += "--crypter.key-file", file
+    return options
+
+
+@pytest.fixture
+def loaded(tmp_path, monkeypatch):
+    """Return a restore's record, and the options for its log, in which two rows change at 51."""
     plain = scenes.definition
     columns = {"cols": [column(1, "v") | {"state": 5}], "index_info": None}
     monkeypatch.setattr(scenes, "definition", lambda id: plain(id) | columns)
@@ -261,12 +288,70 @@ def test_an_undo_returns_to_the_rows_that_bkctl_has_ingested(tmp_path, monkeypat
     files = BrArchive(tmp_path / "restored")
     writes = [put(key, 21, row_v2({1: b"loaded%d" % key[-1]}), 21) for key in keys]
     files.add("write", writes, (keys[0], keys[-1] + b"\0"))
-    restore(scene.log.folder, 20, END, [NEW], backup=files)
+    record = restore(scene.log.folder, 20, END, [NEW], backup=files)
     scene.log.put(*LoadedTables(32, 4, (NEW,), is_finished=True).pair, 32, 33)
     scene.log.put(keys[0], row_v2({1: b"wrong"}), 50, 51)
     scene.log.delete(keys[1], 50, 51)
-    source = "--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS)
-    done = bkctl("undo", "--filter", "shop.new", *selection, *source)
+    return record, ("--storage", tmp_path / "repo", "--log", scene.log.finish(END_TS))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("undo", "--filter", "shop.new", "--txn", 50),
+        ("changes", "--filter", "shop.new", "--start-ts", 45, "--format", "jsonl"),
+        ("export", "--filter", "shop.new", "--at", 45, "--format", "csv", "--to", "out"),
+    ],
+    ids=lambda command: command[0],
+)
+def test_encrypted_files_are_read_with_any_of_the_keys(loaded, tmp_path, monkeypatch, command):
+    monkeypatch.chdir(tmp_path)
+    record, source = loaded
+    encrypt(record, source[-1])
+    for keys in ((), (OTHER_KEY,)):
+        done = bkctl(*command, *source, *keys_in(tmp_path, *keys))
+        assert (done.code, KEY.check_value in done.stderr) == (2, True), done.stderr
+    done = bkctl(*command, *source, *keys_in(tmp_path, OTHER_KEY, KEY.key))
+    assert done.code == 0, done.stderr
+    assert "loaded1" in done.stdout + "".join(e.read_text() for e in tmp_path.glob("out/*.csv"))
+
+
+def test_encrypted_files_are_copied_and_hashed_without_the_key(loaded, tmp_path):
+    record, (*_, log) = loaded
+    encrypt(record, log)
+    assert bkctl("copy", log, tmp_path / "copy").code == 0
+    (file,) = (tmp_path / "copy").rglob("*.sst")
+    verify = "verify", "--log", file.parents[4], "--level"
+    for level, code in (("sha256", 0), ("deep", 2)):
+        done = bkctl(*verify, level)
+        assert (done.code, KEY.check_value in done.stdout + done.stderr) == (code, True)
+    assert bkctl(*verify, "deep", *keys_in(tmp_path, KEY.key)).code == 0
+    file.write_bytes(file.read_bytes()[::-1])
+    assert bkctl(*verify, "sha256").code == 5
+    assert bkctl(*verify, "deep", *keys_in(tmp_path, KEY.key)).code == 5
+
+
+def test_workers_read_encrypted_files_again(loaded, tmp_path, monkeypatch):
+    monkeypatch.setattr(ingested_files, "_MOST_KEPT_BYTES", 0)
+    record, source = loaded
+    encrypt(record, source[-1])
+    export = "--filter", "shop.new", "--format", "csv", "--to", tmp_path / "out", "--jobs", 2
+    done = bkctl("export", *export, *source, *keys_in(tmp_path, KEY.key))
+    assert done.code == 0, done.stderr
+    assert "loaded3" in "".join(each.read_text() for each in tmp_path.glob("out/*.csv"))
+
+
+def test_an_iv_does_not_make_a_file_of_br_encrypted(scene):
+    run = IngestedSSTs.FromString((record := ingest(scene)).read_bytes())
+    for file in run.files:
+        file.cipher_iv = bytes(range(16))
+    record.write_bytes(run.SerializeToString())
+    assert rows(scene) == RESTORED
+
+
+@pytest.mark.parametrize("selection", [("--txn", 50), ("--start-ts", 45, "--end-ts", 60)])
+def test_an_undo_returns_to_the_rows_that_bkctl_has_ingested(loaded, selection):
+    done = bkctl("undo", "--filter", "shop.new", *selection, *loaded[1])
     assert (done.code, "warning" in done.stderr) == (0, False), done.stderr
     assert [f"'loaded{n}'" in done.stdout for n in (1, 2, 3)] == [True, True, False]
 

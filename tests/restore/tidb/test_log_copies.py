@@ -311,5 +311,5 @@ def test_a_restore_with_a_key_copies_no_plaintext(site, log, tmp_path):
     key.chmod(0o600)
     before = log.files()
     done = site.restore("--crypter.method", "aes256-ctr", "--crypter.key-file", key, "--dry-run")
-    assert "the backup is encrypted" in done.stderr + done.stdout
+    assert "backup all, which is not encrypted" in done.stderr + done.stdout
     assert (done.document["tables"][0]["written_for"], log.files()) == ([LABEL], before)

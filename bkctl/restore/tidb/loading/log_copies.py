@@ -9,19 +9,25 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from bkctl.clients.release import oldest_version
 from bkctl.clients.tikv import StoreClient
-from bkctl.errors import ClusterError
+from bkctl.errors import ClusterError, CorruptionError
+from bkctl.repository.catalog.listing import RootBackupDir, root_name
+from bkctl.repository.catalog.log_backup import read_truncation
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.cluster.checks.subscribers import ALL_TABLES, LogTask
+from bkctl.restore.into_log.base_keys import key_obstacle
+from bkctl.restore.into_log.migrations import open_log
 from bkctl.restore.into_log.record import LogRecord, RangeCopy, RecordId
-from bkctl.restore.into_log.task_storage import TaskStorageFinder, check_writable
+from bkctl.restore.into_log.task_storage import TaskStorageFinder, check_writable, remove_probes
 from bkctl.restore.tidb.model import TablesRequest
 from bkctl.restore.tidb.objects.backed_up_tables import physical_ids
 from bkctl.restore.tidb.progress import Progress, Stage, TableProgress
 from bkctl.storage.spec import StorageSpec
+from bkctl.storage.url import open_storage
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.table_info import Table
 from bkctl.verdict.kinds import Overrule
@@ -52,6 +58,9 @@ class LogCopies:
         self.spec: StorageSpec | None = None
         self.task_id, self._may_write = "", False
         self._record: LogRecord | None = None
+        cipher = request.into.what.backup.cipher
+        self._cipher = cipher.keys[0] if cipher else None
+        self._key_check = cipher.check_value if cipher else ""
 
     def find(
         self, tasks: Sequence[LogTask], tell: Notify, *, is_wanted: bool, is_dry_run: bool
@@ -77,16 +86,21 @@ class LogCopies:
         if version is None or version < _FIRST_VERSION or len(tasks) > 1 or ALL_TABLES - task.keys:
             return
         found: StorageSpec | str
-        if task.info.is_encrypted:
-            found = "the log is encrypted"
-        elif what.backup.cipher is not None or what.backup.storage.has_key:
-            found = "the backup is encrypted"
+        if task.info.has_storage_key:
+            found = "the log is encrypted with a key of its storage service"
+        elif self._cipher is None and (task.info.is_encrypted or what.backup.storage.has_key):
+            found = "the log is encrypted, and the backups are not"
+        elif begun and self._progress.log_task == task.id and begun.key_check != self._key_check:
+            had = f"the key with the fingerprint {begun.key_check}" if begun.key_check else "no key"
+            found = f"the earlier run has copied files with {had}"
         else:
             named = self._request.log, what.backup.storage if what.backup.storage.bucket else None
             known, owner = [*filter(None, named)], str(begun.uuid) if begun else ""
             found = TaskStorageFinder(
                 self._stores, task.info, known, owner, what.fetching.work_dir, is_dry_run
             ).find()
+        if not isinstance(found, str):
+            found = self._key_obstacle(task, found) or found
         if not isinstance(found, str):
             self.spec, self.task_id, self._may_write = found, task.id, not is_dry_run
             return
@@ -101,6 +115,14 @@ class LogCopies:
                 "the cause is permanent, see docs/restore.md#a-log-that-stays-unusable",
             )
         tell(routine(problem))
+
+    def _key_obstacle(self, task: LogTask, spec: StorageSpec) -> str:
+        """Return why br could not read the copies in the log `spec` after some backup, or ""."""
+        start_ts = task.info.start_ts
+        with open_log(spec) as log, suppress(CorruptionError):  # Then older backups count too.
+            start_ts = max(start_ts, read_truncation(RootBackupDir(log, root_name(log))))
+        with open_storage(self._request.into.what.backup.storage) as repository:
+            return key_obstacle(repository, self._stores.pd.cluster_id, start_ts)
 
     def keep_hosts(self, pool: HostPool) -> str:
         """Drop the hosts that cannot write to the log, and return the reason if none is left."""
@@ -123,7 +145,8 @@ class LogCopies:
         if self.spec is None or not (self._pending.keys() & created.keys() or progress.log_record):
             return
         if progress.log_record is None:
-            progress.log_record, progress.log_task = RecordId(pd.tso(), uuid.uuid4()), self.task_id
+            progress.log_record = RecordId(pd.tso(), uuid.uuid4(), self._key_check)
+            progress.log_task = self.task_id
             checkpoint.save()
         self._record = LogRecord(self.spec, progress.log_record)
         self._record.begin(pd.wait)
@@ -132,11 +155,11 @@ class LogCopies:
         """Return the place in the log for a table's key range `number`, if it needs one."""
         if self._record is None or not table.log_task or table.is_in_log:
             return None
-        return self._record.copy_of(_label(table, number))
+        return self._record.copy_of(_label(table, number), self._cipher)
 
     def finish(self, created: Mapping[TableName, Table], checkpoint: Checkpoint[Progress]) -> None:
         """Finish the record, once the tables are loaded."""
-        if (record := self._record) is None:
+        if (record := self._record) is None or self.spec is None:
             return
         pending = self._pending.items()
         loaded = [(created[n], e) for n, e in pending if n in created and e.stage >= Stage.LOADED]
@@ -148,6 +171,7 @@ class LogCopies:
         self._settle(recorded)
         checkpoint.save()
         record.remove_lists(label for _, own in loaded for label in _labels(own))
+        remove_probes(self.spec)
 
 
 def _label(table: TableProgress, number: int) -> str:
