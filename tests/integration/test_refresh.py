@@ -1,9 +1,17 @@
-"""One cron line refreshes a staging cluster while an application reads from it."""
+"""One cron line refreshes a staging cluster while an application uses it.
+
+BKCTL_KILLS sets how many refreshes are killed at random points.
+"""
 
 import json
+import os
+import random
 import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import count
 from threading import Event
 
 import pytest
@@ -30,6 +38,23 @@ NOTES = """CREATE TABLE shop.notes (id INT PRIMARY KEY, customer INT, KEY (custo
 # Each customer has one order, so the counts differ if only one of the tables is new.
 READ = """SELECT (SELECT COUNT(*) FROM shop.customers), (SELECT COUNT(*) FROM shop.orders),
     (SELECT COUNT(*) FROM shop.sales)"""
+KILLS = int(os.environ.get("BKCTL_KILLS", "8"))
+# It counts from the first table on, and most kills come while TiDB works on a statement.
+KILL_AT = """
+import os, signal, threading
+from bkctl.restore.tidb.session import RestoreSession
+rows, left = RestoreSession.rows, [{changes}]
+def rows_or_die(session, statement, *values):
+    left[0] -= statement.startswith(("CREATE", "ALTER", "RENAME", "DROP"))
+    if left[0] >= 0:
+        return rows(session, statement, *values)
+    print("killed at", statement, flush=True)
+    threading.Timer({seconds}, os.kill, (os.getpid(), signal.SIGKILL)).start()
+    rows(session, statement, *values)
+    os.kill(os.getpid(), signal.SIGKILL)
+RestoreSession.rows = rows_or_die
+"""
+CHANGES_OF_A_REFRESH = 13
 KILL_AFTER_SWAP = """
 import os, signal
 from bkctl.restore.tidb.session import RestoreSession
@@ -77,7 +102,17 @@ def contents(cluster):
 def names(cluster):
     with cluster.sql() as sql:
         return sql.number(
-            "SELECT COUNT(*) FROM information_schema.tables WHERE table_schema = 'shop'"
+            "SELECT COUNT(*) FROM information_schema.tables WHERE table_schema LIKE 'shop%'"
+        )
+
+
+def schemas(cluster):
+    """Return the databases, and the foreign keys of their tables."""
+    with cluster.sql() as sql:
+        return sql.run("SHOW DATABASES LIKE 'shop%'"), sql.run(
+            "SELECT table_schema, table_name, constraint_name, referenced_table_schema, "
+            "referenced_table_name FROM information_schema.key_column_usage "
+            "WHERE referenced_table_name IS NOT NULL ORDER BY 1, 2, 3"
         )
 
 
@@ -123,6 +158,52 @@ def reading(cluster):
         reader.result()
 
 
+@contextmanager
+def writing(cluster, customer):
+    """Write through prepared statements in three sessions, and collect the notes that commit."""
+    written, ended, ids = [], Event(), count(1000)
+
+    def write():
+        with SqlClient(SqlServer.at(cluster.tidb)) as sql:
+            for statement in (
+                "USE shop",
+                "SET foreign_key_checks = 1",
+                "PREPARE buy FROM 'INSERT INTO orders (customer) VALUES (?)'",
+                "PREPARE note FROM 'INSERT INTO notes VALUES (?, ?)'",
+                "PREPARE look FROM 'SELECT name FROM customers WHERE id = ?'",
+            ):
+                sql.rows(statement)
+            while not ended.wait(0.02):
+                sql.rows("SET @id = %s, @customer = %s", own := next(ids), customer)
+                with sql.transaction() as transaction:
+                    assert transaction.rows("EXECUTE look USING @customer") == (("someone",),)
+                    transaction.rows("EXECUTE buy USING @customer")
+                    transaction.rows("EXECUTE note USING @id, @customer")
+                    transaction.commit()
+                written.append(own)
+
+    with ThreadPoolExecutor() as pool:
+        writers = [pool.submit(write) for _ in range(3)]
+        try:
+            yield written
+        finally:
+            ended.set()
+        for each in writers:
+            each.result()
+
+
+def ready(production, target):
+    """Back up a new customer, give the target a live child, and return the customer's ID."""
+    customer = sell(production)
+    back_up(production)
+    with target.sql() as sql:
+        sql.run("DROP TABLE IF EXISTS shop.notes")
+        if target is not production:
+            refresh(production, target)
+        sql.run(NOTES)
+    return customer
+
+
 def assert_notes_follow(cluster, customer):
     """Check that the live child's foreign key refers to the new parent, and cascades."""
     with SqlClient(SqlServer.at(cluster.tidb)) as sql:
@@ -162,6 +243,60 @@ def test_staging_is_refreshed_night_after_night(production, staging):
         assert (contents(staging), names(staging)) == (contents(production), 4)
     assert seen == {1, 2, 3, 4, 5}
     assert_notes_follow(staging, last)
+
+
+def test_a_killed_refresh_is_finished_by_the_same_command(production, staging):
+    customer, seeded = ready(production, staging), random.Random(1)
+    expected = contents(production), schemas(staging), 4
+    points = seeded.sample(range(CHANGES_OF_A_REFRESH), CHANGES_OF_A_REFRESH)
+    for number in range(KILLS):
+        with staging.sql() as sql:
+            sql.run("INSERT INTO shop.customers (name) VALUES ('only here')")
+        patch = KILL_AT.format(changes=points[number % len(points)], seconds=seeded.random() / 10)
+        line = cron_line(production, staging)
+        print(run_bkctl(*line, patch=patch, exit_code=-signal.SIGKILL).stdout)
+        assert refresh(production, staging)["drop"] == ""
+        assert (contents(staging), schemas(staging), names(staging)) == expected
+    assert_notes_follow(staging, customer)
+
+
+def test_an_idle_transaction_is_named_and_delays_the_swap(production, staging):
+    ready(production, staging)
+    before, line = schemas(staging)[1], map(str, cron_line(production, staging))
+    with SqlClient(SqlServer.at(staging.tidb)) as idle:
+        ((session,),) = idle.rows("SELECT CONNECTION_ID()")
+        idle.rows("BEGIN")
+        idle.rows("SELECT * FROM shop.customers")
+        command = sys.executable, "-m", "bkctl", *line
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as running:
+            try:
+                told = next(each for each in running.stderr if "waits for session" in each)
+                during = [each for each in schemas(staging)[1] if "_restoring_" not in each[1]]
+            finally:
+                idle.rows("ROLLBACK")
+            running.stderr.read()
+    assert (f"KILL {session}" in told, during, running.returncode) == (True, [*before], 0)
+
+
+@pytest.mark.parametrize("place", ["staging", "production"])
+def test_prepared_statements_survive_and_lock_the_new_tables(production, place, request):
+    target = request.getfixturevalue(place)
+    customer, drops = ready(production, target), []
+    with writing(target, customer) as written, target.sql() as sql:
+        for _ in range(3):
+            known = len(written)
+            drops = refresh(production, target)["drop"].split("; ")
+            assert len(written) > known
+        sql.run("ALTER TABLE shop.orders ADD INDEX later (customer, id)")
+    with target.sql() as sql:
+        sql.run("ADMIN CHECK TABLE shop.orders")
+        assert sql.number("SELECT COUNT(*) FROM shop.notes") == len(written)
+        for statement in filter(None, drops):
+            sql.run(statement)
+        assert names(target) == 4
+        sql.run("DROP TABLE shop.notes")
+        sql.run("DELETE FROM shop.orders WHERE customer = %s", customer)
+        sql.run("DELETE FROM shop.customers WHERE id = %s", customer)
 
 
 def test_the_backup_s_own_cluster_keeps_its_later_writes(production):

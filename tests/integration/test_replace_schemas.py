@@ -131,6 +131,8 @@ def assert_enforced(site):
 
 
 def test_a_refresh_is_resumed_after_each_statement_while_the_application_reads(site):
+    site.sql.rows(re.search(r"DROP DATABASE .*", site.replace("other").stdout)[0])
+    site.sql.rows("ALTER SEQUENCE numbers INCREMENT BY 5 RESTART WITH 1")
     before, seen, ended = site.ids(), set(), Event()
 
     def fail_once(statement):
@@ -154,6 +156,7 @@ def test_a_refresh_is_resumed_after_each_statement_while_the_application_reads(s
         finally:
             ended.set()
         reading.result()
+    assert not site.sql.rows("SHOW DATABASES LIKE 'shop_%'")
     print(*seen, done.stdout, sep="\n")
     assert (done.code, "warning" in done.stderr) == (0, False), done.stderr
     assert site.definitions() == site.expected
@@ -170,9 +173,9 @@ def test_the_backup_s_own_cluster_keeps_the_old_rows_and_reuses_no_id(site):
     print(done.stdout)
     assert (done.code, "warning" in done.stderr) == (0, False), done.stderr
     assert_enforced(site)
-    assert sql.rows(f"SELECT id FROM a_replaced_{before['a']}") == ((1,),)
+    assert sql.rows(f"SELECT id FROM shop_replaced_{before[f'{LONG}2']}.a") == ((1,),)
     for table, last in (("a", 7), (f"{LONG}1", 2)):
         sql.rows(f"INSERT INTO {table} VALUES ()")
         assert sql.rows(f"SELECT id > {last} FROM {table}") == ((1,),)
-    sql.rows(re.search(r"DROP TABLE .*", done.stdout)[0])
+    sql.rows(re.search(r"DROP DATABASE .*", done.stdout)[0])
     assert site.ids().keys() == before.keys()

@@ -85,7 +85,8 @@ class LivingTidb:
     def _change(self, statement: str, names: Sequence[tuple[str, str]]) -> None:
         counter = re.search(r" AUTO_INCREMENT=(\d+)", statement)
         if statement.startswith("CREATE DATABASE"):
-            self._create_database(statement.split("`")[1])
+            if "IF NOT EXISTS" not in statement or statement.split("`")[1] not in self._databases:
+                self._create_database(statement.split("`")[1])
         elif statement.startswith(("CREATE TABLE", "CREATE GLOBAL TEMPORARY TABLE")):
             self._check_engine(statement)
             if any(f"CONSTRAINT `{name}` CHECK" in statement for name in self.check_names):

@@ -45,7 +45,7 @@ def print_replacement(page: Page, done: Replacement | None, *, dry_run: bool) ->
         tables = format_count(len(done.staying), "table")
         page.line(f"The backup lacks {tables}, left unchanged: {_listed(done.staying)}")
     if done.drop:
-        page.line("Kept tables have no TTL, and no foreign keys to live ones. To drop them, run:")
+        page.line("Kept tables have no TTL and no foreign keys. To drop them, run:")
         damage_report.print_sql(page, [done.drop])
 
 

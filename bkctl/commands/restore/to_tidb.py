@@ -76,9 +76,9 @@ class IntoTidb(TidbLogin, frozen=True):
             "--replace",
             callback=only_if_given,
             help=(
-                "With --tidb, swap the restored tables with existing ones of the same name. The "
-                "old tables are dropped, except in the backup's own cluster. This option is read "
-                "only from the command line."
+                "With --tidb, swap the restored tables with existing ones of the same name. An "
+                "old table is dropped only if an earlier --replace has put it there, and never in "
+                "the backup's own cluster. This option is read only from the command line."
             ),
         ),
     ] = False

@@ -203,7 +203,7 @@ def _load(
     """Load the rows and indexes, and compare them with the backup."""
     job, into, permit = checked.job, checked.job.request.into, checked.job.checkpoint.permit
     if job.tables.in_place:  # No temporary name shows that they are being loaded.
-        _mark_as_loaded(job, created, is_finished=False)
+        _mark_as_loaded(checked, created, is_finished=False)
     is_in_use = has_other_tables(job.pd, {each.id for each in job.records.values()})
     workers = checked.hosts or LocalWork(into, pool, job.pd.cluster_id, LAYOUT, permit, is_in_use)
     verifier = _verifier(job, created)
@@ -364,10 +364,13 @@ def _record_logged(job: Job, created: dict[TableName, Table]) -> None:
             write_marker(job.stores, record.key, value)
 
 
-def _mark_as_loaded(job: Job, created: dict[TableName, Table], *, is_finished: bool) -> None:
+def _mark_as_loaded(
+    checked: Checked, created: dict[TableName, Table], *, is_finished: bool
+) -> None:
     """Record in the cluster that the tables' rows are not changes that `undo` may revert."""
+    job, refreshed = checked.job, checked.publisher.refreshed_cluster
     if ids := tuple(created[each.new_name].id for each in job.tables.with_rows):
-        record = LoadedTables(job.pd.tso(), job.plan.end_ts, ids, is_finished)
+        record = LoadedTables(job.pd.tso(), job.plan.end_ts, ids, is_finished, refreshed)
         write_marker(job.stores, *record.pair)
 
 
@@ -375,7 +378,7 @@ def _publish(checked: Checked, created: dict[TableName, Table], done: _Done) -> 
     """Give the tables that have passed their final names, foreign keys and TTL."""
     job, tables, passed = checked.job, checked.job.tables, checked.job.passed(done.problems)
     _record_logged(job, created)
-    _mark_as_loaded(job, created, is_finished=True)
+    _mark_as_loaded(checked, created, is_finished=True)
     job.lost.plan(tables, passed, OPTIONAL_STEP_SECONDS)
     interrupts.settle()
     finished = [each for each in passed if each.new_name not in tables.published]

@@ -51,15 +51,15 @@ _POLL_SECONDS = 0.5
 _ENDED = ("synced", "cancelled", "rollback done")
 
 
-class _Watcher:
+class Watcher:
     """Calls a function regularly during a `with` block that waits for TiDB."""
 
-    def __init__(self, call: Callable[[], None]) -> None:
-        self._call, self._ended = call, threading.Event()
+    def __init__(self, call: Callable[[], None], seconds: float | None = None) -> None:
+        self._call, self._seconds, self._ended = call, seconds, threading.Event()
         self._thread = threading.Thread(target=self._watch, name="sql-watcher", daemon=True)
 
     def _watch(self) -> None:
-        while not self._ended.wait(_POLL_SECONDS):
+        while not self._ended.wait(self._seconds or _POLL_SECONDS):
             self._call()
 
     def __enter__(self) -> None:
@@ -73,7 +73,7 @@ class _Watcher:
 @contextmanager
 def sql_phase(name: str) -> Iterator[None]:
     """Tell the user regularly that TiDB is still working on the statements of the `with` block."""
-    with phases.phase(name), _Watcher(phases.waiting):
+    with phases.phase(name), Watcher(phases.waiting):
         yield
 
 
@@ -140,7 +140,7 @@ class RestoreSession(SqlClient):
         if time.monotonic() < deadline:
             ids = [int(each) for (each,) in self.rows("SELECT CONNECTION_ID()")]
             try:
-                with _Watcher(lambda: self._kill(ids, deadline)):
+                with Watcher(lambda: self._kill(ids, deadline)):
                     return self.rows(statement)
             except LimitError as e:
                 if e.code != _INTERRUPTED or time.monotonic() < deadline:

@@ -205,6 +205,12 @@ class DropJobs:
         """Return whether a job removes rows, other than by cleaning up after a restore."""
         if job.type not in _KINDS or TEMPORARY_SUFFIX.search(job.table):
             return False
+        if (old := REPLACED_SUFFIX.search(database := job.schema_name)) and (
+            max(job.table_id, int(old[2])) < job.schema_id
+        ):
+            # A pattern that also matches the next number does not name this database.
+            takes = self.wanted.may_take_from
+            return takes(database) and not takes(f"{database}0")
         if (old := REPLACED_SUFFIX.search(job.table)) and int(old[2]) == job.table_id:
             names = job.table, f"{job.table[: old.start()]}_replaced_{old[2]}"
             return any(self.wanted.names(job.schema_name, each) for each in names)

@@ -20,7 +20,7 @@ INGEST_RECORDS = hash_range(_HASH)
 TEMPORARY_SUFFIX = re.compile(r"_restoring_[0-9a-f]{6,}_\d+(`|\Z)")
 """The end of the plain or quoted name under which `restore --tidb` loads a table."""
 REPLACED_SUFFIX = re.compile(r"_(replaced|dropping)_([0-9]+)\Z")
-"""The end of the name that `restore --tidb --replace` gives an old table, with that table's ID."""
+"""The end of the database of an old table of `restore --replace`, or up to 0.25.0 of its name."""
 
 
 class IngestRecord(Struct, frozen=True, omit_defaults=True):

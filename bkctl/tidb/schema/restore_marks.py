@@ -76,17 +76,21 @@ def check_after_restores(marks: Iterable[RestoreMark], keys: KeySet, ts: int) ->
         )
 
 
-class LoadedTables(Struct, frozen=True):
+class LoadedTables(Struct, frozen=True, omit_defaults=True):
     """States that `restore --tidb` fills the new tables `ids` with their rows as of `backup_ts`.
 
     If it `is_finished`, it wrote all rows before `ts`. The record stays, so that the difference
     between two backups shows it too.
+
+    `refreshed_cluster` is the cluster's ID if a later --replace may drop the tables. The record of
+    a cluster that was restored from this one's backup therefore allows nothing.
     """
 
     ts: int
     backup_ts: int
     ids: tuple[int, ...]
     is_finished: bool
+    refreshed_cluster: int = 0
 
     @property
     def pair(self) -> tuple[bytes, bytes]:

@@ -100,9 +100,10 @@ def test_a_table_that_bkctl_restored(scene):
     assert scene.doubted(NEW) == [1]
 
 
-def test_the_table_that_a_restored_one_replaces_is_complete(scene):
-    old = definition(PLAIN) | {"name": {"O": "plain_replaced_7", "L": "plain_replaced_7"}}
-    query = "RENAME TABLE `plain` TO `plain_replaced_7`, `new_restoring_1a2b3c_0` TO `new`"
+@pytest.mark.parametrize("aside", [("shop_replaced_7", "plain"), ("shop", "plain_replaced_7")])
+def test_the_table_that_a_restored_one_replaces_is_complete(scene, aside):
+    old = definition(PLAIN) | {"name": {"O": aside[1], "L": aside[1]}}
+    query = "RENAME TABLE `plain` TO `{}`.`{}`, `new_restoring_1a2b3c_0` TO `new`".format(*aside)
     scene.create()
     renamed = {"MultipleTableInfos": [old, definition(NEW)]}
     scene.log.job(2, ddl_job(47, NEW, NEW, 16) | {"query": query, "binlog": renamed}, 17)

@@ -1,5 +1,6 @@
 """`restore --tidb --replace` swaps tables, and loses neither a foreign key nor a wrong table."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.restore.tidb.objects import publish_tables
 from bkctl.restore.tidb.objects.create_tables import name_while_loading
 from bkctl.restore.tidb.replacing import old_tables, replace_tables, run_lease
-from bkctl.restore.tidb.replacing.old_tables import LiveTables, name_aside
+from bkctl.restore.tidb.replacing.old_tables import LiveTables, database_aside
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
 from tests.support.fake_cluster.placement import CLUSTER_ID
@@ -74,7 +75,7 @@ def site(backups, tmp_path, request):
     with running(made, tmp_path) as site:
         site.tidb = SwappingTidb(site.cluster, made.models)
         site.sql.answer = site.tidb.answer
-        assert site.restore("monday").code == 0
+        assert site.restore("monday", "--replace").code == 0
         key = foreign_key("fk", "a_parent", on_delete=2)
         by_id = index(1, "fk") | {"idx_cols": [{"name": key["cols"][0], "offset": 0, "length": -1}]}
         site.tidb.add("live", "c_parent", fk_info=[key], index_info=[by_id])
@@ -83,12 +84,29 @@ def site(backups, tmp_path, request):
 
 
 def ids(site):
-    return {name: info["id"] for (_, name), info in site.tidb.tables.items()}
+    return {".".join(e).removeprefix("shop."): info["id"] for e, info in site.tidb.tables.items()}
+
+
+def databases(site):
+    return {name for (name,) in site.tidb.answer("SHOW DATABASES") if name.startswith("shop")}
+
+
+def keys_of_old_tables(site):
+    tables = site.tidb.tables.items()
+    return [key for (database, _), e in tables if database != "shop" for key in e["fk_info"] or ()]
+
+
+def make_foreign(site, *names):
+    """Drop tables and create them again, as the load of a dump does."""
+    for name in names:
+        keys = site.tidb.tables["shop", name]["fk_info"]
+        site.tidb.answer(f"DROP TABLE `shop`.`{name}`")
+        site.tidb.add(name, name, fk_info=keys)
 
 
 def assert_replaced(site, before):
     now = ids(site)
-    assert now.keys() == before.keys()
+    assert (now.keys(), databases(site)) == (before.keys(), {"shop"})
     assert {name for name in now if now[name] != before[name]} == BACKED_UP - {"ids"}
     assert site.tidb.foreign_keys() == KEYS
     assert [site.tidb.answer(f"SELECT COUNT(*) FROM `shop`.`{e}`") for e in TABLES] == [[(1,)]] * 3
@@ -102,7 +120,11 @@ def test_connected_tables_are_swapped_in_one_statement_with_their_keys(site):
     assert_replaced(site, before)
     (rename,) = (each for each in site.sql.statements if each.startswith("RENAME"))
     later = site.sql.statements[site.sql.statements.index(rename) :]
-    assert not [each for each in later if each.startswith("ALTER TABLE `shop`.`b_child`")]
+    waiting = "ALTER TABLE `shop`.`live` COMMENT = '{}'".format(
+        site.tidb.tables["shop", "live"]["comment"]
+    )
+    assert [each for each in later if each.startswith("ALTER TABLE `shop`.")] == [waiting]
+    assert all("DROP FOREIGN KEY" in each for each in later[1:3])
     assert done.document["replace"] == {
         "tables": [{"name": f"shop.{name}", "kept_as": ""} for name in (*TABLES, "v")],
         "why_kept": "",
@@ -133,11 +155,10 @@ def test_old_tables_that_may_have_later_writes_are_kept(site):
     done = site.restore("monday", "--replace")
     assert (done.code, "warning" in done.stderr) == (0, False), done.stderr
     assert done.document["replace"] == planned.document["replace"]
-    kept = {name: f"{name}_replaced_{before[name]}" for name in TABLES}
-    assert [ids(site)[each] for each in kept.values()] == [before[name] for name in kept]
-    among_kept = {(kept[c], name, kept[p], how) for c, name, p, how in KEYS if c in kept}
-    assert site.tidb.foreign_keys() == KEYS | among_kept
-    assert not site.tidb.tables["shop", kept["c_parent"]]["ttl_info"]["enable"]
+    aside = f"shop_replaced_{max(before[name] for name in TABLES)}"
+    assert [ids(site)[f"{aside}.{name}"] for name in TABLES] == [before[name] for name in TABLES]
+    assert (site.tidb.foreign_keys(), keys_of_old_tables(site)) == (KEYS, [])
+    assert not site.tidb.tables[aside, "c_parent"]["ttl_info"]["enable"]
     counter = meta_key(b"DB:5001", b"TID:%d" % ids(site)["a_parent"])
     assert site.cluster.contents()[counter] == b"9000"
     drop = done.document["replace"]["drop"]
@@ -146,37 +167,96 @@ def test_old_tables_that_may_have_later_writes_are_kept(site):
     assert ids(site).keys() == before.keys()
 
 
-def test_a_cluster_that_was_rebuilt_from_the_source_keeps_its_old_tables(site, backups):
-    original = backups["other"].models[2]
-    site.tidb.answer("DROP TABLE `shop`.`c_parent`")
-    site.tidb.add("c_parent", "c_parent", id=original["id"])
-    planned = site.restore("monday", "--replace", "--dry-run")
-    assert "made from the backup's cluster" in planned.document["replace"]["why_kept"]
+@pytest.mark.parametrize("names", [TABLES, TABLES[1:2]])
+def test_a_table_that_no_refresh_has_put_there_is_kept_once(site, names):
+    make_foreign(site, *names)
+    before = ids(site)
+    planned = site.restore("monday", "--replace", "--dry-run").document["replace"]
+    done = site.restore("monday", "--replace")
+    assert (done.code, "warning" in done.stderr, done.document["replace"]) == (0, False, planned)
+    kept = {name: own for name, own in ids(site).items() if name not in before}
+    assert sorted(kept.values()) == sorted(before[name] for name in names)
+    assert planned["why_kept"] == "no earlier --replace has put them there"
+    site.tidb.answer(planned["drop"])
+    assert site.restore("tuesday", "--replace").document["replace"]["drop"] == ""
+    assert_replaced(site, before)
 
 
 @pytest.mark.thorough
-def test_a_resumed_swap_goes_on_keeping_the_old_tables(site, backups, monkeypatch):
-    monkeypatch.setattr(replace_tables, "_MOST_CONNECTED_BYTES", 1)
-    monkeypatch.setattr(publish_tables, "_MOST_RENAMED_BYTES", 1)
-    for model in backups["other"].models[:3]:
-        own = site.tidb.tables["shop", name := model["name"]["O"]]
-        site.tidb.answer(f"DROP TABLE `shop`.`{name}`")
-        site.tidb.add(name, name, id=model["id"], fk_info=own["fk_info"])
-    before = ids(site)
-    assert site.interrupt(STEPS["swap"], "monday", "--replace").code == 1
-    for name in TABLES:
-        site.tidb.alter(("shop", name), update_timestamp=1)
-    assert site.restore("monday", "--replace", "--resume").code == 0
+def test_a_restore_without_the_option_allows_no_drop(site):
+    site.tidb.answer("DROP TABLE `shop`.`b_child`")
+    assert site.restore("monday", "--filter", "shop.b_child").code == 0
+    before = ids(site)["b_child"]
+    assert site.restore("monday", "--replace").code == 0
+    assert before in ids(site).values()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("site", ["own"], indirect=True)
+def test_a_replacement_in_the_backup_s_own_cluster_allows_no_drop(site, backups):
+    before, site.repository = ids(site), backups["other"].repository
+    assert site.restore("monday", "--replace").code == 0
     assert {before[name] for name in TABLES} <= {*ids(site).values()}
 
 
+def test_the_marks_count_only_in_the_cluster_that_got_them(site):
+    with PdClient(site.cluster.pd_address) as pd:
+        assert old_tables.read_replacements(pd) == {ids(site)[name] for name in TABLES}
+        for key, value in site.cluster.contents().items():
+            if b"refreshed_cluster" in value:
+                other = value.replace(b"%d" % CLUSTER_ID, b"78")
+                site.cluster.commit(key, site.cluster.now(), site.cluster.now(), other)
+        assert not old_tables.read_replacements(pd)
+
+
 @pytest.mark.thorough
-def test_a_sequence_from_the_source_keeps_no_table_that_was_refreshed(site, backups):
-    site.tidb.answer("DROP TABLE `shop`.`ids`")
-    site.tidb.add("ids", "ids", id=backups["other"].models[3]["id"])
+@pytest.mark.parametrize("again", [("monday", "--resume"), ("tuesday",)])
+def test_an_interrupted_swap_goes_on_keeping_the_old_tables(site, monkeypatch, again):
+    monkeypatch.setattr(replace_tables, "_MOST_CONNECTED_BYTES", 1)
+    monkeypatch.setattr(publish_tables, "_MOST_RENAMED_BYTES", 1)
+    make_foreign(site, *TABLES)
     before = ids(site)
-    assert site.restore("monday", "--replace").code == 0
-    assert_replaced(site, before)
+    assert site.interrupt(STEPS["swap"], "monday", "--replace").code == 1
+    assert site.restore(*again, "--replace").code == 0
+    assert {before[name] for name in TABLES} <= {*ids(site).values()}
+    assert (site.tidb.foreign_keys(), keys_of_old_tables(site)) == (KEYS, [])
+
+
+@pytest.mark.thorough
+def test_the_leftovers_of_an_earlier_release_are_reported_and_kept(site):
+    aside = f"a_parent_dropping_{ids(site)['a_parent']}"
+    site.tidb.answer(f"RENAME TABLE `shop`.`a_parent` TO `shop`.`{aside}`")
+    site.tidb.add("a_parent", "a_parent")
+    done = site.restore("monday", "--replace")
+    assert (done.code, aside in ids(site)) == (8, True)
+    repairs = re.search(r"To refer to the new table, run: (.*)", done.stderr)[1]
+    for statement in (*repairs.split("; "), *done.document["replace"]["drop"].split("; ")):
+        site.tidb.answer(statement)
+    assert (site.tidb.foreign_keys(), ids(site).keys()) == (KEYS, {*BACKED_UP, "live"})
+
+
+def test_the_wait_for_a_transaction_precedes_the_swap_and_names_its_session(site):
+    def answer(statement):
+        if "cluster_tidb_trx" in statement:
+            own = f"3,{before['c_parent']}"
+            return [(START_TS, 41, "app", "db1:10080", own), (START_TS, 42, "app", "db1", "3")]
+        return site.tidb.answer(statement)
+
+    site.tidb.alter(("shop", "c_parent"), comment="it's 100%")
+    before, site.sql.answer = ids(site), answer
+    done = site.restore("monday", "--replace")
+    assert (done.code, re.findall(r"waits for session (\d+)", done.stderr)) == (0, ["41"])
+    changes = [e for e in site.sql.statements if e.startswith("RENAME") or "COMMENT =" in e]
+    assert "ALTER TABLE `shop`.`c_parent` COMMENT = 'it''s 100%'" in changes
+    assert [each.split()[0] for each in changes[:4]] == [*["ALTER"] * 3, "RENAME"]
+
+
+@pytest.mark.parametrize(("pattern", "code"), [("shop", 2), ("shop%", 0)])
+def test_the_user_needs_privileges_for_the_databases_of_old_tables(site, pattern, code):
+    grants = [(f"GRANT ALL PRIVILEGES ON `{pattern}`.* TO 'dba'@'%'",)]
+    site.sql.answer = lambda each: grants if each == "SHOW GRANTS" else site.tidb.answer(each)
+    done = site.restore("monday", "--replace", "--dry-run")
+    assert (done.code, "ON `shop_replaced_%`.*" in done.stderr) == (code, bool(code))
 
 
 @pytest.mark.thorough
@@ -217,33 +297,26 @@ def test_a_key_that_the_replaced_table_enforced_is_not_lost_silently(site):
     assert (done.code, "'to_a' to shop.a_parent is left out" in done.stderr) == (8, True)
 
 
-@pytest.mark.thorough
-def test_the_keys_of_a_child_are_moved_without_reading_all_schemas_for_each(site, monkeypatch):
-    reads, read = [], LiveTables.__init__
-    monkeypatch.setattr(LiveTables, "__init__", lambda *own: reads.append(1) or read(*own))
-    assert site.restore("monday", "--replace").code == 0
-    few, live = len(reads), site.tidb.tables["shop", "live"]
-    site.tidb.alter(("shop", "live"), fk_info=[*live["fk_info"], foreign_key("two", "a_parent")])
-    assert site.restore("tuesday", "--replace").code == 0
-    assert site.tidb.foreign_keys() == KEYS | {("live", "two", "a_parent", False)}
-    assert len(reads) == 2 * few
-
-
-def test_a_long_name_is_not_compared_with_all_others(site, monkeypatch):
-    names = [("shop", f"{number:02}{'x' * 60}") for number in range(20)]
+def test_long_names_are_found_without_comparing_each_with_all_others(site, monkeypatch):
+    names = [(f"{'d' * 62}{number % 2}", f"{number:02}{'x' * 62}") for number in range(10)]
+    model = site.tidb.tables["shop", "c_parent"]
     for number, name in enumerate(names):
-        site.tidb.add(name_aside(name, 7, is_kept=True)[1], "c_parent")
-        site.tidb.add(name_while_loading(name, 1, number)[1], "c_parent")
+        aside = database_aside(name[0], 7, is_kept=True), name[1]
+        for place, (database, table) in enumerate((name, aside, name_while_loading(name, 1, 0))):
+            site.tidb.answer(f"CREATE DATABASE IF NOT EXISTS `{database}`")
+            site.tidb._write(
+                database, model | {"id": 3 * number + place + 1, "name": name_of(table)}
+            )
     calls = []
-    for own in name_aside, name_while_loading:
-        monkeypatch.setattr(
-            old_tables, own.__name__, lambda *a, own=own, **k: calls.append(1) or own(*a, **k)
-        )
+    monkeypatch.setattr(
+        old_tables, "name_while_loading", lambda *own: calls.append(1) or name_while_loading(*own)
+    )
     with PdClient(site.cluster.pd_address) as pd:
         live = LiveTables(pd)
-    assert sorted(each.former for each in live.old_tables(names)) == names
-    assert len([*live.unfinished(names)]) == len(names)
-    assert len(calls) <= 2 * len(names)
+    assert {each.former: each.id for each in live.old_tables(names)} == {
+        name: 3 * number + 2 for number, name in enumerate(names)
+    }
+    assert len([*live.unfinished(names)]) == len(calls) == len(names)
 
 
 def limit_statistics(site):
@@ -300,14 +373,15 @@ def test_the_saved_sql_has_the_check_that_an_interrupted_run_has_left(site):
 
 
 STEPS = {
-    "load": lambda each: "ADMIN CHECK" in each,
+    "load": lambda each: each.startswith(("ADMIN CHECK", "ANALYZE")),
     "own key": lambda each: "ADD CONSTRAINT `to_a`" in each,
     "swap": lambda each: each.startswith("RENAME"),
-    "stand-in": lambda each: "ADD CONSTRAINT `fk$" in each,
-    "old key": lambda each: each.endswith("DROP FOREIGN KEY `fk`"),
-    "new key": lambda each: "ADD CONSTRAINT `fk`" in each,
+    "database": lambda each: each.startswith("CREATE DATABASE"),
+    "wait": lambda each: "COMMENT =" in each,
+    "old key": lambda each: "DROP FOREIGN KEY" in each,
     "view": lambda each: " VIEW " in each,
     "drop": lambda each: each.startswith("DROP TABLE"),
+    "last drop": lambda each: each.startswith("DROP TABLE") and "c_parent" in each,
 }
 
 
@@ -321,8 +395,8 @@ def test_a_killed_run_is_finished_by_the_next(site, step, again):
     before, tables = ids(site), dict(site.tidb.tables)
     assert site.interrupt(STEPS[step], "monday", "--replace").code == 1
     assert ids(site).keys() >= before.keys()
-    assert site.tidb.tables["shop", "live"]["fk_info"]
-    if step in ("load", "own key"):
+    assert site.tidb.tables["shop", "live"] == tables["shop", "live"]
+    if step in ("load", "own key", "database", "wait"):
         assert site.tidb.tables.items() >= tables.items()
     site.sql.statements.clear()
     done = site.restore(*again, "--replace")
@@ -341,15 +415,19 @@ def test_a_swap_is_not_resumed_without_the_option(site):
 
 
 @pytest.mark.thorough
-def test_only_the_table_with_the_id_in_its_name_is_dropped(site):
-    name = f"c_parent_dropping_{ids(site)['c_parent']}"
+def test_the_user_s_own_tables_in_such_databases_are_left_alone(site):
+    aside = f"shop_dropping_{max(ids(site)[name] for name in TABLES)}"
     site.interrupt(STEPS["swap"], "monday", "--replace")
-    site.tidb.answer(f"DROP TABLE `shop`.`{name}`")
-    for each in (name, "a_parent_dropping_1"):
-        site.tidb.add(each, "c_parent")
-    assert site.restore("monday", "--replace", "--resume").code == 0
-    assert site.restore("tuesday", "--replace").code == 0
-    assert ids(site).keys() == {*BACKED_UP, "live", name, "a_parent_dropping_1"}
+    site.tidb.answer(f"DROP TABLE `{aside}`.`c_parent`")
+    for database in ("shop_replaced_2", "shop_replaced_20240101"):
+        site.tidb.answer(f"CREATE DATABASE `{database}`")
+    own = {f"{database}.c_parent" for database in (aside, "shop_replaced_2")}
+    for name in own:
+        site.tidb.answer("CREATE TABLE `{}`.`{}`".format(*name.split(".")))
+    for again in NEXT_RUNS[:2]:
+        done = site.restore(*again, "--replace")
+        assert (done.code, done.document["replace"]["drop"]) == (0, "")
+    assert (ids(site).keys(), len(databases(site))) == ({*BACKED_UP, "live", *own}, 4)
 
 
 def test_the_tables_of_a_running_restore_are_left_alone(site, monkeypatch):
@@ -391,19 +469,15 @@ def test_a_table_that_was_not_checked_drops_no_old_table(site):
 
 
 @pytest.mark.thorough
-def test_a_key_that_cannot_be_moved_keeps_its_parent(site):
+def test_a_key_that_stops_fitting_during_the_load_holds_its_parent_back(site):
     def answer(statement):
-        if statement.startswith("ALTER TABLE `shop`.`live`"):
-            raise SqlProblem(1215, "Cannot add foreign key constraint")
+        if statement.startswith("ADMIN CHECK"):
+            OBSTACLES["other types"](site)
         return site.tidb.answer(statement)
 
     before, site.sql.answer = ids(site), answer
-    done = site.restore("monday", "--replace")
-    assert (done.code, "cannot move its foreign key" in done.stderr) == (8, True)
-    assert before["a_parent"] in ids(site).values()
-    site.sql.answer = site.tidb.answer
-    assert site.restore("tuesday", "--replace").code == 0
-    assert_replaced(site, before)
+    assert site.restore("monday", "--replace").document["status"] == "different"
+    assert [ids(site)[name] for name in TABLES] == [before[name] for name in TABLES]
 
 
 @pytest.mark.thorough
@@ -421,6 +495,13 @@ OBSTACLES = {
         ("shop", "c_parent"), view={"view_select": "SELECT 1"}
     ),
     "would not follow": lambda site: site.cluster.placement.etcd.update(feed("shop.a_parent")),
+    "treat shop_dropping_*.* and shop_replaced_*.* like": lambda site: (
+        site.cluster.placement.etcd.update(feed("shop.*"))
+    ),
+    "that database is in use": lambda site: (
+        site.tidb.answer(f"CREATE DATABASE `{(name := f'shop_dropping_{ids(site)[TABLES[2]]}')}`"),
+        site.tidb.answer(f"CREATE TABLE `{name}`.`c_parent`"),
+    ),
     "without a unique key": lambda site: (
         site.cluster.placement.etcd.update(feed("shop.*")),
         site.tidb.alter(("shop", "b_child"), pk_is_handle=False),
@@ -439,8 +520,8 @@ def test_a_swap_that_would_do_harm_is_refused_before_the_load(site, words):
 
 
 @pytest.mark.thorough
-def test_a_changefeed_of_the_whole_database_follows(site):
-    site.cluster.placement.etcd.update(feed("shop.*"))
+def test_a_changefeed_that_takes_the_old_tables_too_follows(site):
+    site.cluster.placement.etcd.update(feed("shop*.*"))
     before = ids(site)
     assert site.restore("monday", "--replace").code == 0
     assert_replaced(site, before)
@@ -464,5 +545,5 @@ def test_as_new_in_another_cluster_points_to_a_copy(site):
 
 
 def test_long_names_stay_apart():
-    names = {name_aside(("shop", "x" * 63 + last), 118, is_kept=True)[1] for last in "ab"}
-    assert [(len(each), each[-13:]) for each in names] == [(64, "_replaced_118")] * 2
+    names = {database_aside("x" * 63 + last, 10**9, is_kept=True) for last in "ab"}
+    assert [(len(each), each[-20:]) for each in names] == [(64, "_replaced_1000000000")] * 2

@@ -43,6 +43,12 @@ class SwappingTidb(LivingTidb):
             for name in names:
                 if name in self.tables or "IF EXISTS" not in statement:
                     self._forget(*name)
+        elif statement.startswith("DROP DATABASE"):
+            database = statement.split("`")[1]
+            for name in [each for each in self.tables if each[0] == database]:
+                self._forget(*name)
+            self._cluster.delete(meta_key(b"DBs", self._hash_of(database)))
+            del self._databases[database]
         elif statement.startswith("RENAME TABLE"):
             self._rename(list(zip(names[::2], names[1::2], strict=True)))
         elif statement.startswith("ALTER TABLE"):
@@ -61,13 +67,16 @@ class SwappingTidb(LivingTidb):
 
     def _alter(self, statement: str, names: Sequence[Name]) -> None:
         info = self.tables[names[0]]
+        if info["cache_table_status"] and not statement.endswith("CACHE"):
+            raise SqlProblem(8242, "'Alter Table' is unsupported on cache tables.")
         keys = {each["fk_name"]["O"]: each for each in info["fk_info"] or ()}
         if added := re.search(r"ADD CONSTRAINT `(.*?)` FOREIGN KEY", statement):
             if added[1] in keys:
                 raise SqlProblem(1826, "Duplicate foreign key constraint name")
             action = _CASCADE * ("ON DELETE CASCADE" in statement)
             version = int(self.enforces_foreign_keys)
-            keys[added[1]] = foreign_key(added[1], names[1][1], on_delete=action, version=version)
+            more = {"on_delete": action, "version": version, "ref_schema": name_of(names[1][0])}
+            keys[added[1]] = foreign_key(added[1], names[1][1], **more)
         elif (dropped := re.search(r"DROP FOREIGN KEY `(.*?)`", statement)) and not keys.pop(
             dropped[1], None
         ):
@@ -84,17 +93,26 @@ class SwappingTidb(LivingTidb):
         for old, new in moves:
             if old not in taken or new in taken:
                 raise SqlProblem(1050, "Table already exists, or doesn't exist")
+            if new[0] not in self._databases:
+                raise SqlProblem(1025, f"Error on rename: Database `{new[0]}` doesn't exist")
             if before[old]["cache_table_status"]:
                 raise SqlProblem(8242, "'Rename Tables' is unsupported on cache tables.")
             taken ^= {old, new}
         stored = {info["id"]: info for info in before.values()}
+        places = {info["id"]: database for (database, _), info in before.items()}
 
         def refers(key: Json, to: Name) -> bool:
-            return bool(key["version"]) and key["ref_table"]["O"] == to[1]
+            return bool(key["version"]) and (key["ref_schema"]["O"], key["ref_table"]["O"]) == to
 
         for old, new in moves:
             own = before[old]["id"]
             stored[own] = stored[own] | {"name": name_of(new[1])}
+            places[own] = new[0]
+            if new[0] != old[0]:  # The ID counters stay in the first database.
+                first = stored[own].get("old_schema_id") or self._databases[old[0]]
+                stored[own]["old_schema_id"] = 0 if first == self._databases[new[0]] else first
+            if new[1].lower() == old[1].lower():
+                continue
             children = [
                 (info["id"], key["fk_name"])
                 for info in before.values()
@@ -105,13 +123,16 @@ class SwappingTidb(LivingTidb):
                 loaded[own] = stored[own]
                 for child, name in children:
                     info = loaded.get(child, stored[child])
-                    to = {"ref_table": name_of(new[1])}
+                    to = {"ref_schema": name_of(new[0]), "ref_table": name_of(new[1])}
                     keys = [e | to if e["fk_name"] == name else e for e in info["fk_info"]]
                     loaded[child] = info | {"fk_info": keys}
                 stored |= loaded
+        for old, new in moves:
+            if old[0] != new[0]:
+                self._forget(*old)
         self.tables.clear()
-        for (database, _), info in before.items():
-            self._write(database, stored[info["id"]])
+        for own, database in places.items():
+            self._write(database, stored[own])
 
     def _forget(self, database: str, name: str) -> None:
         field = b"Table:%d" % self.tables.pop((database, name))["id"]

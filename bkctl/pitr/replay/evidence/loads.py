@@ -14,7 +14,6 @@ from bkctl.pitr.replay.table_events import TableEvents, decode_json
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.tidb.schema.ingest_record import (
     INGEST_RECORDS,
-    REPLACED_SUFFIX,
     TEMPORARY_SUFFIX,
     IngestRecord,
 )
@@ -75,9 +74,9 @@ class RecordedLoads:
             if is_created_by_br(each):
                 created = lacking(each.job.resulting_ids, each.commit_ts, is_by_br=True)
                 yield created, Load.by("br restore", ts)
-            elif TEMPORARY_SUFFIX.search(query):
-                # The RENAME of --replace also has the old tables.
-                new = (e for e in each.job.tables if not REPLACED_SUFFIX.search(e.name.text))
+            elif temporary := TEMPORARY_SUFFIX.findall(query):
+                # The RENAME of --replace begins with the old tables.
+                new = each.job.tables[-len(temporary) :]
                 parts = (own for e in new for own in (e.id, *(part.id for part in e.partitions)))
                 ingested = (own for own in parts if own not in self.logged)
                 yield lacking(ingested, ts, is_by_br=False), Load.by("bkctl restore --tidb", ts)

@@ -290,11 +290,15 @@ class NewTables:
         """Drop the empty databases that this restore created but restored nothing into."""
         needed = {each.new_name[0].lower() for each in self.remaining}
         unused = [each for each in self._made_databases if each.lower() not in needed]
-        occupied = {database for database, _ in self.existing((each, "") for each in unused)}
-        for name in unused:
+        self.drop_if_empty(unused)
+        self._made_databases = [each for each in self._made_databases if each not in unused]
+
+    def drop_if_empty(self, databases: Sequence[str]) -> None:
+        """Drop those of the `databases` that have no tables."""
+        occupied = {database for database, _ in self.existing((each, "") for each in databases)}
+        for name in databases:
             if name.lower() not in occupied:
                 self._sql.rows(f"DROP DATABASE {quoted(name)}")
-        self._made_databases = [each for each in self._made_databases if each not in unused]
 
     @property
     def removal(self) -> tuple[str, ...]:

@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 from bkctl.clients.sql import SqlClient, StatementRejectedError
 from bkctl.errors import UsageError
 from bkctl.restore.tidb.objects.create_tables import NewTables
 from bkctl.restore.tidb.objects.publish_tables import enforces_foreign_keys
-from bkctl.restore.tidb.objects.references import Reference, plan_own_keys
+from bkctl.restore.tidb.objects.references import plan_own_keys
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ddl import quoted
 from bkctl.user_data import private
 from bkctl.verdict.notice import Notify, routine
 
-_FOR_TABLES = ("CREATE", "ALTER", "DROP", "SELECT", "INSERT")
+FOR_TABLES = ("CREATE", "ALTER", "DROP", "SELECT", "INSERT")
 _NAME = r"(\*|`(?:[^`]|``)*`|[^.\s]+)"
 _GRANT = re.compile(rf"GRANT (.+?) ON {_NAME}\.{_NAME} TO ", re.DOTALL)
 _WILDCARDS = {"%": ".*", "_": "."}
 
 
 def check_grants(
-    sql: SqlClient, tables: NewTables, warn: Notify, moved: Sequence[Reference] = ()
+    sql: SqlClient, tables: NewTables, warn: Notify, others: Iterable[tuple[str, TableName]] = ()
 ) -> None:
     """Raise UsageError if SHOW GRANTS, which includes the active roles, lacks a privilege.
 
-    `moved` are the foreign keys of live tables that --replace adds again.
+    `others` are the further privileges that --replace needs, each with its table.
     """
     try:
         rows = sql.rows("SHOW GRANTS")
@@ -37,7 +37,7 @@ def check_grants(
         return
     grants = [found for (text,) in rows if (found := _GRANT.match(str(text)))]
     missing: dict[str, set[str]] = {}
-    for privilege, name in set(_needed(sql, tables, moved)) if grants else ():
+    for privilege, name in {*_needed(sql, tables), *others} if grants else ():
         if not any(_gives(each, privilege, name) for each in grants):
             missing.setdefault(name[0], set()).add(privilege)
     if missing:
@@ -51,16 +51,12 @@ def check_grants(
         )
 
 
-def _needed(
-    sql: SqlClient, tables: NewTables, moved: Sequence[Reference]
-) -> Iterator[tuple[str, TableName]]:
-    for reference in moved:
-        yield from (("ALTER", reference.child), ("REFERENCES", reference.parent))
+def _needed(sql: SqlClient, tables: NewTables) -> Iterator[tuple[str, TableName]]:
     for name, old in tables.replaced.items():
         yield "ALTER" if old.sequence else "DROP", name
     for each in tables.remaining:
         if each.has_rows:  # No grant for a single table can name the temporary one.
-            yield from ((privilege, (each.new_name[0], "")) for privilege in _FOR_TABLES)
+            yield from ((privilege, (each.new_name[0], "")) for privilege in FOR_TABLES)
         else:
             yield "CREATE VIEW" if each.table.view else "CREATE", each.new_name
     if any(each.foreign_keys for each in tables.remaining):

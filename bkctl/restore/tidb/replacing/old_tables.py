@@ -1,18 +1,24 @@
 """Names the tables that `restore --replace` sets aside, and finds them and its other leftovers.
 
-    orders_dropping_118    the old table, whose ID is 118, from the swap until it is dropped
-    orders_replaced_118    the same, if it is kept for the user
+    shop_dropping_118.orders    the old shop.orders, from the swap until it is dropped
+    shop_replaced_118.orders    the same, if it is kept for the user
 
-The name says what is left to do, so any later run can finish a swap without a checkpoint. A table
-that has such a name but another ID is somebody's copy.
+An old table keeps its name. TiDB binds a prepared statement to a table's latest name in the
+statement's database, and rewrites the foreign keys of a parent's children only for a new name.
+
+The number is the highest ID among the tables that a run replaces in `shop`. The name says what is
+left to do, so any later run can finish a swap without a checkpoint. A table that is younger than
+such a database is somebody's own. Releases up to 0.25.0 used names like shop.orders_replaced_118.
 """
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cache, cached_property
 
+import msgspec
 from msgspec import Struct
 
 from bkctl.clients.pd import PdClient
@@ -23,34 +29,44 @@ from bkctl.restore.tidb.objects.references import Reference, references_of
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.ingest_record import REPLACED_SUFFIX, TEMPORARY_SUFFIX
 from bkctl.tidb.schema.meta_reader import Needed, SchemaReader, TableInfo
+from bkctl.tidb.schema.restore_marks import LOADED_TABLES, LoadedTables
 from bkctl.tidb.schema.table_info import Table, read_model
 
 _HASH_LENGTH = 9
+_LONGEST_STEM = MAX_NAME - len("_replaced_") - 10
 
 
-def name_aside(name: TableName, table_id: int, *, is_kept: bool) -> TableName:
-    """Return the name that the table `name` gets in a swap. No other name has the same result."""
-    database, table = name
-    suffix = f"_{'replaced' if is_kept else 'dropping'}_{table_id}"
-    if len(table + suffix) > MAX_NAME:
-        table = table[: MAX_NAME - len(suffix) - _HASH_LENGTH] + _hash(table)
-    return database, table + suffix
+def database_aside(database: str, number: int | str, *, is_kept: bool) -> str:
+    """Return the database that takes the old tables of `database`, and those of no other."""
+    return f"{_stem(database)}_{'replaced' if is_kept else 'dropping'}_{number}"
 
 
-def _hash(table: str) -> str:
-    return f"_{zlib.crc32(table.lower().encode()):08x}"
+def _stem(name: str) -> str:
+    return (
+        name if len(name) <= _LONGEST_STEM else name[: _LONGEST_STEM - _HASH_LENGTH] + _hash(name)
+    )
+
+
+def _hash(name: str) -> str:
+    return f"_{zlib.crc32(name.lower().encode()):08x}"
+
+
+def read_replacements(pd: PdClient) -> set[int]:
+    """Return the IDs of the tables that --replace has put into this cluster, as into staging."""
+    found = set[int]()
+    for _, value in Reader(LAYOUT, pd, pd.tso()).pairs(*LOADED_TABLES):
+        with suppress(msgspec.MsgspecError):  # The tables of such a record are kept.
+            record = msgspec.json.decode(value, type=LoadedTables)
+            found.update(record.ids if record.refreshed_cluster == pd.cluster_id else ())
+    return found
 
 
 class OldTable(Struct, frozen=True):
-    """A table that now has the `name`, because a swap has given its `former` name to another.
-
-    `named_id` is the ID in its name.
-    """
+    """A table that now has the `name`, because a swap has given its `former` name to another."""
 
     name: TableName
     former: TableName
     id: int
-    named_id: int
     is_kept: bool
 
 
@@ -61,6 +77,7 @@ class LiveTables:
         schemas = SchemaReader(Reader(LAYOUT, pd, pd.tso()).pairs)
         found = schemas.all_tables(Needed(lambda each: not each.is_system), keep_unreadable=True)
         self.infos = {folded(name_of(each)): each for each in found if not each.problem}
+        self.databases = {each.name.lower(): each for each in schemas.databases}
 
     def definition(self, name: TableName) -> Table:
         """Return a table's definition, without its ID counters."""
@@ -72,20 +89,44 @@ class LiveTables:
         """All foreign keys."""
         return [each for info in self.infos.values() for each in references_of(info)]
 
+    def is_set_aside(self, name: TableName) -> bool:
+        """Return whether a swap has given this name to an old table."""
+        if (info := self.infos.get(folded(name))) is None:
+            return False
+        if match := REPLACED_SUFFIX.search(info.database.name):
+            return max(info.id, int(match[2])) < info.database.id
+        return bool((match := REPLACED_SUFFIX.search(info.name)) and int(match[2]) == info.id)
+
     def old_tables(self, names: Iterable[TableName]) -> Iterator[OldTable]:
-        """Yield the tables that have the names which a swap gives to the tables `names`."""
-        own = {folded(name): name for name in names}
-        by_hash: dict[TableName, list[TableName]] = {}
-        for name in own:
-            by_hash.setdefault((name[0], _hash(name[1])), []).append(name)
-        for key, info in self.infos.items():
-            if key not in own and (match := REPLACED_SUFFIX.search(info.name)):
-                named_id, is_kept = int(match[2]), match[1] == "replaced"
-                stem = key[0], key[1][: match.start()]
-                shortened = by_hash.get((stem[0], stem[1][-_HASH_LENGTH:]), ())
-                for name in own.keys() & {stem, *shortened}:
-                    if folded(name_aside(name, named_id, is_kept=is_kept)) == key:
-                        yield OldTable(name_of(info), own[name], info.id, named_id, is_kept)
+        """Yield the tables that a swap has set aside for tables that still have these `names`."""
+        own = {folded(name): name for name in names if folded(name) in self.infos}
+        moved = {(_stem(key[0]), key[1]): name for key, name in own.items()}
+        renamed = own | {(key[0], _hash(key[1])): name for key, name in own.items()}
+        for (database, table), info in self.infos.items():
+            if (database, table) in own or not self.is_set_aside((database, table)):
+                continue
+            if match := REPLACED_SUFFIX.search(database):
+                former = moved.get((database[: match.start()], table))
+            else:
+                stem = REPLACED_SUFFIX.sub("", table)
+                former = renamed.get((database, stem)) or renamed.get(
+                    (database, stem[-_HASH_LENGTH:])
+                )
+            if former:
+                yield OldTable(name_of(info), former, info.id, not match or match[1] == "replaced")
+
+    def spent_databases(self, names: Iterable[TableName]) -> Iterator[str]:
+        """Yield the databases for the old tables of `names` that have none and expect none."""
+        own = set(map(folded, names))
+        stems, used = {_stem(database) for database, _ in own}, {e for e, _ in self.infos}
+        own |= {folded(each.name) for each in self.old_tables(own)}
+        is_own = {info.id: key in own for key, info in self.infos.items()}
+        for key, each in self.databases.items():
+            if (match := REPLACED_SUFFIX.search(key)) and key[: match.start()] in stems:
+                # If the number is that of another table, a run may be about to swap that.
+                is_spent = is_own.get(int(match[2]), match[1] == "dropping")
+                if is_spent and key not in used and int(match[2]) < each.id:
+                    yield each.name
 
     def unfinished(self, names: Iterable[TableName]) -> Iterator[tuple[TableName, int]]:
         """Yield the temporary tables of any restore of `names`, each with its run's stamp."""
@@ -108,8 +149,3 @@ class LiveTables:
 def name_of(info: TableInfo) -> TableName:
     """Return a table's database and name."""
     return info.database.name, info.name
-
-
-def is_set_aside(name: TableName) -> bool:
-    """Return whether a name is one that a swap gives to an old table."""
-    return bool(REPLACED_SUFFIX.search(name[1]))

@@ -2,16 +2,19 @@
 
 1. plan      find the old tables, and refuse a swap that would break a foreign key or a changefeed
 2. clean up  drop what dead runs have left of these tables, and finish their swaps
-3. swap      after the checks, add the foreign keys among the new tables, and rename old and new
-4. finish    move the keys of live children to the new parents, and drop or keep the old tables
+3. swap      after the checks, add the foreign keys among the new tables, wait for transactions,
+             rename old and new, and drop the keys by which the old tables refer to the new ones
+4. finish    drop the old tables that an earlier --replace has put there, and keep the others
 
-A view is replaced with CREATE OR REPLACE. A sequence stays, and is advanced.
+A view is replaced with CREATE OR REPLACE. A sequence stays, and is advanced. The foreign keys of
+live tables name their parent, so they refer to the new one from the moment of the swap.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import product
 
 from bkctl.clients.sql import StatementRejectedError
 from bkctl.errors import UsageError
@@ -19,30 +22,31 @@ from bkctl.restore.cluster.checks.subscribers import Changefeed
 from bkctl.restore.left_sql import LeftSql, Phase
 from bkctl.restore.tidb.model import Replacement
 from bkctl.restore.tidb.objects.create_tables import STAMPS, folded, read_tables
-from bkctl.restore.tidb.objects.privileges import check_grants
+from bkctl.restore.tidb.objects.privileges import FOR_TABLES, check_grants
 from bkctl.restore.tidb.objects.publish_tables import (
     DENIED,
     batches,
     enforces_foreign_keys,
     has_key,
 )
-from bkctl.restore.tidb.objects.references import Reference, plan_own_keys
+from bkctl.restore.tidb.objects.references import (
+    Reference,
+    former_keys,
+    plan_own_keys,
+    references_of,
+)
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import json_digest
 from bkctl.restore.tidb.replacing import carry_over
-from bkctl.restore.tidb.replacing.move_keys import (
-    drop_foreign_key,
-    is_stand_in,
-    moving_statements,
-    obstacle_to_move,
-)
+from bkctl.restore.tidb.replacing.obstacles import follows_move, has_row_key, obstacle_to_key
 from bkctl.restore.tidb.replacing.old_tables import (
     LiveTables,
     OldTable,
-    is_set_aside,
-    name_aside,
+    database_aside,
     name_of,
+    read_replacements,
 )
+from bkctl.restore.tidb.replacing.open_transactions import without_transactions
 from bkctl.restore.tidb.replacing.run_lease import is_alive, showing_life
 from bkctl.restore.tidb.replacing.swap_order import connected, swap_statement
 from bkctl.restore.tidb.session import sql_phase
@@ -51,7 +55,7 @@ from bkctl.restore.tidb.steps.job import Job
 from bkctl.restore.tidb.steps.publisher import Publisher
 from bkctl.tidb.rewrite.rename_rules import TableName, renaming, shown_name
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
-from bkctl.tidb.schema.table_info import NOT_NULL, ForeignKey, Table
+from bkctl.tidb.schema.table_info import ForeignKey, Table
 from bkctl.user_data import private
 from bkctl.verdict.decision import is_doubt
 from bkctl.verdict.notice import routine
@@ -63,7 +67,7 @@ _MOST_CONNECTED_BYTES = 5 << 20
 class Replacer(Publisher):
     """Swaps the restored tables with the cluster's tables of the same names.
 
-    `why_kept` is the reason to keep the old tables, or "". `problems` are left to the user.
+    `why_kept` is the reason to keep all old tables, or "". `problems` are left to the user.
     """
 
     counts_orphans_last = True
@@ -75,27 +79,22 @@ class Replacer(Publisher):
         self._request, self._pd, self._sql = job.request, job.pd, job.sql
         self._records, self._names = job.records, list(job.records)
         self.problems: list[str] = []
-        self._repairs: list[LeftSql] = []
         self._kept: list[OldTable] = []
-        self._moved: dict[TableName, None] = {}
         self._live = live = LiveTables(job.pd)
+        self._replacements = read_replacements(job.pd)
         for each in tables.unpublished:
             name = each.new_name
             is_own = tables.has(each) and tables.temporary_name(each) == name
             if folded(name) in live.infos and not is_own:
                 tables.replaced[name] = live.definition(name)
-        old_tables = self._old_tables(live)
         copies = {each.new_name for each in tables.remaining if each.is_copy}
-        for old in old_tables:
-            if old.former in copies and (keys := _keys_to_live(live.definition(old.name))):
+        for old in live.old_tables(self._names):
+            if old.former in copies and (keys := _keys_to_live(live, old.name)):
                 tables.pending_keys.setdefault(old.former, []).extend(keys)
-            if old.former in tables.published and old.named_id == self._records[old.former].old_id:
+            if old.former in tables.published and self._is_own(old):
                 tables.replaced[old.former] = live.definition(old.name)
         self.why_kept = self._why_live()
-        # A renamed table has lost the version by which the interrupted run has recognized it.
-        if any(e.is_kept and e.id == self._records[e.former].old_id for e in old_tables):
-            self.keep_because("the interrupted run has kept its old tables")
-        self._is_live = bool(self.why_kept)
+        self.refreshed_cluster = 0 if self.why_kept else job.pd.cluster_id
         self._waiting = [each for each in tables.unpublished if each.new_name in tables.replaced]
 
     @property
@@ -117,20 +116,7 @@ class Replacer(Publisher):
             return "the backup does not say which cluster it is of"
         if self._pd.cluster_id in plan.successors:
             return "this cluster has followed the backup's cluster in the repository"
-        return "this cluster was made from the backup's cluster" * self._has_originals()
-
-    def _has_originals(self) -> bool:
-        """Return whether a table to be replaced has come from the source with `restore --pd`.
-
-        An equal ID can be a coincidence, and a sequence keeps its version through every refresh.
-        """
-        tables, infos = self._tables, self._live.infos
-        old = ((tables.replaced.get(e.new_name), e) for e in tables.chosen if e.has_rows)
-        found = ((infos.get(folded(each.old_name)), each) for each in tables.chosen)
-        return any(table and table.id == each.table.id for table, each in old) and any(
-            info and (info.id, info.document.get("update_timestamp")) == each.version
-            for info, each in found
-        )
+        return ""
 
     def keep_because(self, reason: str) -> None:
         """Keep the old tables, because the new ones are in doubt."""
@@ -148,17 +134,33 @@ class Replacer(Publisher):
         if any(each.findings or not each.is_exact for each in self._records.values()):
             self.keep_because("not all checks of the restored tables have passed")
 
-    def _old_tables(self, live: LiveTables) -> list[OldTable]:
-        """Return what this or an earlier run has set aside, if a table has taken its place."""
-        return [
-            each
-            for each in live.old_tables(self._names)
-            if each.named_id in (each.id, self._records[each.former].old_id)
-            and folded(each.former) in live.infos
-        ]
+    @property
+    def _fates(self) -> tuple[bool, ...]:
+        """The values that `is_kept` can still have for an old table."""
+        return (True,) if self.why_kept else (False, True)
 
-    def _aside(self, name: TableName) -> TableName:
-        return name_aside(name, self._tables.replaced[name].id, is_kept=bool(self.why_kept))
+    def _is_own(self, old: OldTable) -> bool:
+        return old.id == self._records[old.former].old_id
+
+    def _is_live(self, name: TableName) -> bool:
+        """Return whether the table that this run replaces may be an application's original."""
+        return not self.refreshed_cluster or self._records[name].old_id not in self._replacements
+
+    def _old_ids(self) -> dict[TableName, int]:
+        """Return the IDs of the tables with rows that this run replaces, or has replaced."""
+        names = (each.new_name for each in self._tables.chosen if each.has_rows)
+        return {name: own for name in names if (own := self._records[name].old_id)}
+
+    def _asides(self, *, is_kept: bool | None = None) -> dict[TableName, TableName]:
+        """Return the names that the old tables get, or would get if it `is_kept` or not."""
+        ids = self._old_ids()
+        highest = {name[0].lower(): ids[name] for name in sorted(ids, key=ids.__getitem__)}
+
+        def database(name: TableName) -> str:
+            stays = bool(self.why_kept) or self._is_live(name) if is_kept is None else is_kept
+            return database_aside(name[0], highest[name[0].lower()], is_kept=stays)
+
+        return {name: (database(name), name[1]) for name in ids}
 
     def _refusal(self, each: ChosenTable, why: str) -> UsageError:
         copy = renaming([each.old_name], "restored", self._live.infos)
@@ -181,27 +183,42 @@ class Replacer(Publisher):
             notes += carry_over.describe_lost_settings(old, original, is_cached=each.is_cached)
             if old.sequence is not None:
                 tables.published[each.new_name] = old
-        parents = {folded(each.new_name): each for each in self._waiting}
-        for key in self.live_children():
-            each, child = parents[folded(key.parent)], live.definition(key.child)
-            if why := obstacle_to_move(child, key.key, each.table):
-                what = f"{shown_name(key.child)} would lose its {key.describe()}"
-                raise self._refusal(each, f"{what}, because {why}. Change or drop that key first")
-        check_grants(self._sql, tables, lambda message: None, self.live_children())
+        for each, why in self._obstacles():
+            raise self._refusal(each, why)
+        databases = {database for database, _ in self._old_ids()}
+        asides = [database_aside(e, "%", is_kept=kept) for e in databases for kept in self._fates]
+        others = [(privilege, (each, "")) for each in asides for privilege in FOR_TABLES]
+        others += (("ALTER", each.child) for each in self._live_children())
+        check_grants(self._sql, tables, lambda message: None, others)
 
-    def live_children(self) -> list[Reference]:
-        """Return the foreign keys of other tables that TiDB will move along with an old table."""
-        old = {folded(each.new_name) for each in self._waiting if each.has_rows}
-        unfinished = {name for name, _ in self._live.unfinished(self._names)}
-        keys = [
+    def _live_children(self) -> list[Reference]:
+        """Return the enforced foreign keys by which other tables refer to replaced ones."""
+        live, old = self._live, set(map(folded, self._old_ids()))
+        own = {folded(each.new_name) for each in self._tables.remaining}
+        unfinished = {name for name, _ in live.unfinished(self._names)}
+        return [
             each
-            for each in self._live.references
-            if each.key.is_enforced and folded(each.parent) in old
-            if not (
-                folded(each.child) in old or each.child in unfinished or is_set_aside(each.child)
-            )
+            for each in live.references
+            if each.key.is_enforced and folded(each.parent) in old and folded(each.child) not in own
+            if not (each.child in unfinished or live.is_set_aside(each.child))
         ]
-        return keys if keys and enforces_foreign_keys(self._sql) else []
+
+    def _obstacles(self) -> Iterator[tuple[ChosenTable, str]]:
+        """Yield the tables that the present schemas keep from a swap, and why."""
+        live, tables = self._live, self._tables
+        waiting = {folded(e.new_name): e for e in tables.with_rows if e.new_name in tables.replaced}
+        for key in (each for each in self._live_children() if folded(each.parent) in waiting):
+            each = waiting[folded(key.parent)]
+            if why := obstacle_to_key(live.definition(key.child), key.key, each.table):
+                what = f"{shown_name(key.child)} would lose its {key.describe()}"
+                yield each, f"{what}, because {why}. Change or drop that key first"
+        asides = self._asides()
+        for each in waiting.values():
+            aside, old_id = asides[each.new_name], self._records[each.new_name].old_id
+            found = live.databases.get(aside[0].lower())
+            if found and (folded(aside) in live.infos or found.id < old_id):
+                why = f"it would become {shown_name(aside)}, but that database is in use"
+                yield each, f"{why}. Move its tables elsewhere, and drop it"
 
     def _groups(self, tables: Sequence[ChosenTable]) -> list[list[ChosenTable]]:
         """Divide the tables with temporary names into groups that old or new keys connect."""
@@ -209,28 +226,29 @@ class Replacer(Publisher):
         renamed = [each for each in tables if each.new_name not in self._tables.in_place]
         return connected(renamed, [*(each.reference for each in own), *self._live.references])
 
-    def feed_obstacles(self, feeds: Sequence[Changefeed]) -> Iterator[tuple[ChosenTable, str]]:
+    def _feed_obstacles(self, feeds: Sequence[Changefeed]) -> Iterator[tuple[ChosenTable, str]]:
         """Yield the tables whose swap would stop a changefeed or get lost in it, and why."""
-        tables = self._tables
+        tables, asides = self._tables, [self._asides(is_kept=each) for each in self._fates]
+        anew = "Drop the table first, and omit --replace"
         for group in self._groups(tables.with_rows) if feeds else ():
             old = [tables.replaced[e.new_name] for e in group if e.new_name in tables.replaced]
-            is_mixed = len({*map(_has_row_key, (*old, *(e.table for e in group)))}) > 1
-            for each in (each for each in group if each.new_name in tables.replaced):
-                name, temporary = each.new_name, tables.temporary_name(each)
-                old_id = tables.replaced[name].id
-                asides = (name_aside(name, old_id, is_kept=e) for e in (False, True))
-                moves = [(temporary, name), *((name, aside) for aside in asides)]
-                for feed in feeds:
-                    if not all(feed.follows_rename(*move) for move in moves):
-                        yield each, f"{feed.label} would not follow the RENAME TABLE"
-                    elif is_mixed and any(feed.takes(one.new_name) for one in group):
-                        why = "a RENAME TABLE of tables with and without a unique key"
-                        yield each, f"{feed.label} would stop at {why}"
+            is_mixed = len({*map(has_row_key, (*old, *(e.table for e in group)))}) > 1
+            for each, feed in product((e for e in group if e.new_name in tables.replaced), feeds):
+                name, stops = each.new_name, f"{feed.label} would not follow the RENAME TABLE"
+                if not feed.follows_rename(tables.temporary_name(each), name):
+                    yield each, f"{stops}. {anew}"
+                elif is_mixed and any(feed.takes(one.new_name) for one in group):
+                    why = "a RENAME TABLE of tables with and without a unique key"
+                    yield each, f"{feed.label} would stop at {why}. {anew}"
+                elif not all(follows_move(feed, name, aside[name]) for aside in asides):
+                    rules = (f"{database_aside(name[0], '*', is_kept=e)}.*" for e in self._fates)
+                    like = f"{private(' and '.join(rules))} like this table"
+                    yield each, f"{stops} into another database. Make its rules treat {like}"
 
     def claim(self, feeds: Sequence[Changefeed], stack: ExitStack) -> None:
         """Raise UsageError if a changefeed cannot replicate a swap, or another run is at work."""
-        for each, why in self.feed_obstacles(feeds):
-            raise self._refusal(each, f"{why}. Drop the table first, and omit --replace")
+        for each, why in self._feed_obstacles(feeds):
+            raise self._refusal(each, why)
         if not self._job.is_dry_run:
             self._check_alone()
             stack.enter_context(showing_life(self._pd, self._job.progress.stamp))
@@ -255,17 +273,16 @@ class Replacer(Publisher):
             tell(routine(f"dropping {len(abandoned):,} temporary tables of an unfinished restore"))
         for name in abandoned:
             self._sql.rows(f"DROP TABLE IF EXISTS {quoted(*name)}")
-        old = self._old_tables(self._live)
-        if old or any(is_stand_in(each.key) for each in self._live.references):
-            busy = {folded(name) for e in self._live.references for name in (e.child, e.parent)}
-            self._sql.wait_for_jobs(busy | {folded(each.name) for each in old}, tell)
-            self._move_children()
+        if old := [*self._live.old_tables(self._names)]:
+            self._sql.wait_for_jobs(
+                {folded(e) for one in old for e in (one.name, one.former)}, tell
+            )
             self._retire(is_last=False)
-            self.problems, self._repairs = [], []  # They are found again after the swap.
 
     def hold_back(self, feeds: Sequence[Changefeed], problems: dict[TableName, str]) -> None:
-        """Add the tables that a changefeed or a failed table keeps from the swap to `problems`."""
-        for each, why in self.feed_obstacles(feeds):
+        """Add the tables that an obstacle or a failed table keeps from the swap to `problems`."""
+        self._live = LiveTables(self._pd)
+        for each, why in (*self._obstacles(), *self._feed_obstacles(feeds)):
             problems.setdefault(each.new_name, why)
         failed = set(problems)
         for group in self._groups(self._tables.with_rows) if failed else ():
@@ -291,7 +308,7 @@ class Replacer(Publisher):
             if folded(name) in self._live.infos:
                 old = tables.replaced[name] = self._live.definition(name)
                 record.old_id = old.id
-                if old.view and self.why_kept and _differs(old, each.table):
+                if old.view and _differs(old, each.table):
                     statement = private(create_statement(old, quoted(*name)))
                     tables.notes[name].append(f"the view that it replaces was: {statement}")
                     record.keep_notes(tables.notes[name])
@@ -301,10 +318,12 @@ class Replacer(Publisher):
         tables, sql = self._tables, self._sql
         groups = self._groups(checked)
         self._connect([each for group in groups for each in group])
-        old = {e.new_name: tables.temporary_name(e) for e in checked}
-        self._continue_ids({name: own for name, own in old.items() if name in tables.replaced})
-        self._advance_sequences(is_kept=bool(self.why_kept) or len(checked) < len(tables.with_rows))
-        live = LiveTables(self._pd)
+        old = (e for e in checked if e.new_name in tables.replaced and self._is_live(e.new_name))
+        self._continue_ids({each.new_name: tables.temporary_name(each) for each in old})
+        is_live = not (ids := self._old_ids()) or any(map(self._is_live, ids))
+        is_partial = len(checked) < len(tables.with_rows)
+        self._advance_sequences(is_kept=bool(self.why_kept) or is_live or is_partial)
+        live, asides = LiveTables(self._pd), self._asides()
         parents = {folded(each.parent) for each in live.references if each.key.is_enforced}
 
         def size(each: ChosenTable) -> int:
@@ -320,15 +339,33 @@ class Replacer(Publisher):
                 tables.notes[first[0].new_name].append(note)
         for batch in batches(parts, lambda part: sum(map(size, part)), 1 if is_replicated else 100):
             own = [each for part in batch for each in part]
-            replaced = [each.new_name for each in own if each.new_name in tables.replaced]
-            with sql_phase("TiDB is swapping the tables, which waits for their open transactions"):
-                for name in (e for e in replaced if tables.replaced[e].cache_table_status):
-                    sql.rows(f"ALTER TABLE {quoted(*name)} NOCACHE")  # It cannot be renamed.
-                aside = ((name, self._aside(name)) for name in replaced)
+            moves = {e.new_name: asides[e.new_name] for e in own if e.new_name in tables.replaced}
+            for database in dict.fromkeys(database for database, _ in moves.values()):
+                sql.rows(f"CREATE DATABASE IF NOT EXISTS {quoted(database)}")
+            replaced = {name: tables.replaced[name] for name in moves}
+            with (
+                without_transactions(self._job, replaced),
+                sql_phase("TiDB is swapping the tables"),
+            ):
                 new = ((tables.temporary_name(each), each.new_name) for each in own)
-                sql.rows(swap_statement(aside, new, parents))
-        self._move_children()
+                sql.rows(swap_statement(moves.items(), new, parents))
+                for each in (each for each in own if each.new_name in moves):
+                    keys = live.definition(each.new_name).foreign_keys
+                    successor = live.definition(tables.temporary_name(each))
+                    self._drop_keys(moves[each.new_name], keys, self._awaited(each, successor))
         tables.published |= read_tables(self._pd, (each.new_name for each in checked))
+
+    def _awaited(self, each: ChosenTable, successor: Table) -> list[ForeignKey]:
+        """Return an old table's keys that decide which further keys its `successor` gets."""
+        lacking = (key for key in each.foreign_keys if not has_key(successor, key))
+        return [own for key in lacking for own in former_keys(self._tables, each, key)]
+
+    def _drop_keys(
+        self, name: TableName, keys: Iterable[ForeignKey], spared: Collection[ForeignKey] = ()
+    ) -> None:
+        """Keep an old table's `keys` from blocking the application's deletes, or following them."""
+        for key in (each for each in keys if each not in spared):
+            self._sql.rows(f"ALTER TABLE {quoted(*name)} DROP FOREIGN KEY {quoted(key.name.text)}")
 
     def _connect(self, waiting: Sequence[ChosenTable]) -> None:
         """Add the foreign keys among the new tables, which TiDB rewrites when it renames them.
@@ -354,10 +391,8 @@ class Replacer(Publisher):
                 self.keep_because("TiDB rejects a foreign key")  # `publish` reports it.
 
     def _continue_ids(self, successors: Mapping[TableName, TableName]) -> None:
-        """Keep new tables from giving out the IDs that a live cluster's old tables have used."""
-        if not (self._is_live and successors):
-            return
-        found = read_tables(self._pd, (*successors, *successors.values()))
+        """Keep new tables from giving out the IDs that an application's old tables have used."""
+        found = read_tables(self._pd, (*successors, *successors.values())) if successors else {}
         for old, new in successors.items():
             if old in found and new in found:
                 own = quoted(*old), found[old], quoted(*new), found[new]
@@ -382,76 +417,63 @@ class Replacer(Publisher):
                 note = f"the existing sequence keeps its options; the backup has {private(options)}"
             self._tables.notes[each.new_name].append(note)
 
-    def _move_children(self) -> None:
-        """Make the foreign keys of live tables refer to the new parents."""
-        live, own = LiveTables(self._pd), {folded(name): name for name in self._names}
-        former = {folded(each.name): each.former for each in self._old_tables(live)}
-        keys = [each for each in live.references if not is_set_aside(each.child)]
-        begun = [(e, own.get(folded(e.parent))) for e in keys if is_stand_in(e.key)]
-        changed: set[TableName] = set()
-        for key, parent in (*begun, *((e, former.get(folded(e.parent))) for e in keys)):
-            if parent is None:
-                continue
-            if key.child in changed:  # That may have been the move of this very key.
-                live, changed = LiveTables(self._pd), set()
-            child = live.definition(key.child)
-            if key.key in child.foreign_keys:
-                if is_stand_in(key.key):
-                    changed.add(key.child)
-                self._moved[key.child] = None
-                self._move(key, list(moving_statements(key.child, child, key.key, parent)))
-
-    def _move(self, key: Reference, statements: list[str]) -> None:
-        why = "tidb_enable_foreign_key is not ON"
-        try:
-            while statements and enforces_foreign_keys(self._sql):
-                with sql_phase(f"TiDB is changing a foreign key of {shown_name(key.child)}"):
-                    self._sql.rows(statements[0])
-                del statements[0]
-        except StatementRejectedError as e:
-            why = str(e)
-        if statements:
-            when = (
-                f"table {shown_name(key.child)}: cannot move its {key.describe()} to the new "
-                f"table: {why}. When that is fixed, run:"
-            )
-            self.problems.append(f"{when} {private('; '.join(statements))}")
-            self._repairs.append(LeftSql(Phase.REPAIR, tuple(statements), when, is_deferred=True))
-
     def _retire(self, *, is_last: bool) -> None:
         """Drop the old tables, or detach those that stay.
 
         This run's wait until it `is_last`, and so do those that are the only record of a key.
         """
-        live, self._kept = LiveTables(self._pd), []
-        used = {folded(each.parent) for each in live.references if not is_set_aside(each.child)}
-        for old in self._old_tables(live):
-            is_own = old.named_id == self._records[old.former].old_id
-            if not is_last and (is_own or old.former in self._tables.pending_keys):
-                continue
-            if old.is_kept or old.id != old.named_id or folded(old.name) in used:
+        live, self._kept, sql = LiveTables(self._pd), [], self._sql
+        chosen = {each.new_name: each for each in self._tables.chosen}
+        used = {folded(e.parent) for e in live.references if not live.is_set_aside(e.child)}
+        for old in live.old_tables(self._names):
+            name, keys = quoted(*old.name), _keys_to_live(live, old.name)
+            if not is_last and (self._is_own(old) or old.former in self._tables.pending_keys):
+                awaited = self._awaited(chosen[old.former], live.definition(old.former))
+                self._drop_keys(old.name, keys, awaited)
+            elif old.is_kept or old.id not in self._replacements or folded(old.name) in used:
                 self._kept.append(old)
-                self._detach(old.name, live.definition(old.name))
+                self._drop_keys(old.name, keys)
+                if (ttl := live.definition(old.name).ttl) and ttl.enable:
+                    sql.rows(set_ttl(name, is_on=False))
             else:
-                self._sql.rows(f"DROP TABLE IF EXISTS {quoted(*old.name)}")
+                sql.rows(f"DROP TABLE IF EXISTS {name}")
 
-    def _detach(self, name: TableName, table: Table) -> None:
-        """Keep a kept table's rows from changing, and from blocking the application's deletes."""
-        for key in _keys_to_live(table):
-            self._sql.rows(drop_foreign_key(name, key.name))
-        if table.ttl is not None and table.ttl.enable:
-            self._sql.rows(set_ttl(quoted(*name), is_on=False))
+    def _report_stray_keys(self) -> None:
+        """Report live tables that refer to a kept one, as after a kill of 0.25.0 in a swap."""
+        former = {folded(each.name): each.former for each in self._kept}
+        for each in self._live.references:
+            if folded(each.parent) in former and not self._live.is_set_aside(each.child):
+                child, parent = quoted(*each.child), quoted(*former[folded(each.parent)])
+                statements = (
+                    f"ALTER TABLE {child} DROP FOREIGN KEY {quoted(each.key.name.text)}",
+                    add_foreign_key(each.key, child, parent),
+                )
+                what = f"table {shown_name(each.child)} has a {each.describe()}"
+                when = f"{what}, which was replaced. To refer to the new table, run:"
+                self.problems.append(f"{when} {private('; '.join(statements))}")
+                self._tables.left_sql.append(LeftSql(Phase.REPAIR, statements, when, True))
 
     def _finish(self) -> None:
         """Drop or keep the old tables, and take over the names of their CHECK constraints."""
         tables = self._tables
-        with sql_phase("TiDB is removing the old tables"):
+        # An older transaction still checks a live child's rows against the old parent.
+        self._live = live = LiveTables(self._pd)
+        children = {each.child: live.definition(each.child) for each in self._live_children()}
+        with (
+            without_transactions(
+                self._job, {n: e for n, e in children.items() if not e.cache_table_status}
+            ),
+            sql_phase("TiDB is removing the old tables"),
+        ):
             self._retire(is_last=True)
-        drop = tuple(filter(None, [_drop_statement([each.name for each in self._kept])]))
+            self._live = LiveTables(self._pd)
+            tables.drop_if_empty([*self._live.spent_databases(self._names)])
+        self._report_stray_keys()
+        drop = self._drop_statements([each.name for each in self._kept])
         when = "When you no longer need the rows of the replaced tables, run:"
-        tables.left_sql += *self._repairs, LeftSql(Phase.CLEANUP, drop, when, is_deferred=True)
+        tables.left_sql.append(LeftSql(Phase.CLEANUP, drop, when, is_deferred=True))
         # The old tables have given out IDs until the swap.
-        own = (e for e in self._kept if e.named_id == self._records[e.former].old_id)
+        own = (each for each in self._kept if self._is_own(each) and self._is_live(each.former))
         self._continue_ids({each.name: each.former for each in own})
         checked = {
             each.new_name: each.table
@@ -471,7 +493,7 @@ class Replacer(Publisher):
         chosen, wanted = self._tables.chosen, self._request.into.what.tables
         known = {folded(name) for each in chosen for name in (each.old_name, each.new_name)}
         known |= {folded(name) for name, _ in self._live.unfinished(self._names)}
-        known |= {folded(each.name) for each in self._old_tables(self._live)}
+        known |= {folded(each.name) for each in self._live.old_tables(self._names)}
         renamed = self._request.renames.databases
         sources = {new.lower(): old for old, new in renamed.items()}
         for (database, table), info in sorted(self._live.infos.items()):
@@ -482,13 +504,14 @@ class Replacer(Publisher):
 
     def result(self, failed: Collection[TableName]) -> Replacement:
         """Return what has been replaced, or what would be."""
-        kept, moved = [each.name for each in self._kept], list(self._moved)
-        own = {e.former: e.name for e in self._kept if e.id == self._records[e.former].old_id}
+        kept = [each.name for each in self._kept]
+        own = {each.former: each.name for each in self._kept if self._is_own(each)}
         if self._job.is_dry_run:
-            waiting = (each.new_name for each in self._waiting if each.has_rows)
-            own = {name: self._aside(name) for name in waiting if self.why_kept}
-            kept = [*(e.name for e in self._old_tables(self._live) if e.is_kept), *own.values()]
-            moved = [each.child for each in self.live_children()]
+            asides, waiting = self._asides(), (e.new_name for e in self._waiting if e.has_rows)
+            own = {name: asides[name] for name in waiting if self.why_kept or self._is_live(name)}
+            earlier = (each.name for each in self._live.old_tables(self._names) if each.is_kept)
+            kept = [*earlier, *own.values()]
+        is_foreign = any(map(self._is_live, own))
         return Replacement(
             {
                 each.display_name: shown_name(own[each.new_name]) if each.new_name in own else ""
@@ -496,34 +519,30 @@ class Replacer(Publisher):
                 if self._records[each.new_name].old_id and each.new_name not in failed
                 if each.table.sequence is None
             },
-            self.why_kept,
-            _drop_statement(kept),
-            tuple(map(shown_name, dict.fromkeys(moved))),
+            self.why_kept or "no earlier --replace has put them there" * is_foreign,
+            private("; ".join(drop)) if (drop := self._drop_statements(kept)) else "",
+            tuple(
+                dict.fromkeys(
+                    shown_name(e.child) for e in self._live_children() if e.parent not in failed
+                )
+            ),
             tuple(map(shown_name, self._staying())),
         )
 
+    def _drop_statements(self, names: Sequence[TableName]) -> tuple[str, ...]:
+        """Return the statements that drop tables, with the databases that have no others."""
+        used = {database for database, _ in self._live.infos.keys() - set(map(folded, names))}
+        whole = sorted({database for database, _ in names if database.lower() not in used})
+        # In one statement, the foreign keys among the tables do not stop it.
+        others = ", ".join(quoted(*name) for name in names if name[0].lower() in used)
+        drops = [f"DROP DATABASE {quoted(each)}" for each in whole]
+        return tuple(drops + [f"DROP TABLE {others}"] * bool(others))
 
-def _drop_statement(names: Sequence[TableName]) -> str:
-    """Return one statement for all tables, which the foreign keys among them do not stop."""
-    return private(f"DROP TABLE {', '.join(quoted(*name) for name in names)}") if names else ""
 
-
-def _keys_to_live(table: Table) -> list[ForeignKey]:
-    return [e for e in table.foreign_keys if not is_set_aside((e.database.text, e.table.text))]
+def _keys_to_live(live: LiveTables, name: TableName) -> list[ForeignKey]:
+    found = references_of(live.infos[folded(name)])
+    return [each.key for each in found if not live.is_set_aside(each.parent)]
 
 
 def _differs(view: Table, other: Table) -> bool:
     return create_statement(view, "") != create_statement(other, "")
-
-
-def _has_row_key(table: Table) -> bool:
-    """Return whether TiCDC can tell a table's rows apart, without which it skips the table."""
-    required = {
-        each.name.folded
-        for each in table.columns
-        if each.has(NOT_NULL) and (each.generated_stored or not each.generated_expr_string)
-    }
-    unique = (index for index in table.indexes if index.is_unique)
-    return bool(table.primary_columns) or any(
-        {each.name.folded for each in index.columns} <= required for index in unique
-    )

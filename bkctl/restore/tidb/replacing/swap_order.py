@@ -1,10 +1,11 @@
 """Decides which tables `restore --replace` swaps together, and in which order a statement has them.
 
-TiDB applies a RENAME TABLE of many tables as one change of the schema. For each renamed parent, it
-rewrites the enforced foreign keys of the children that the parent had before the statement. It
-keeps those children in memory, and stores them all again with each further parent. So a child that
-is renamed between two parents gets its old name back, unless it is a parent too, which refreshes
-its copy. Tables that are no parents therefore come first.
+TiDB applies a RENAME TABLE of many tables as one change of the schema. For each parent that gets
+another name, and not only another database, it rewrites the enforced foreign keys of the children
+that the parent had before the statement. It keeps those children in memory, and stores them all
+again with each further parent. So a child that is renamed between two parents gets its old name
+back, unless it is a parent too, which refreshes its copy. Tables that are no parents therefore come
+first among the new ones.
 
 Source: onRenameTables in TiDB's ddl/table.go, which is the same here from 6.5 to 8.5.
 """
@@ -39,9 +40,5 @@ def swap_statement(old: Iterable[Move], new: Iterable[Move], parents: Collection
 
     `parents` has the folded names of the tables to which an enforced foreign key refers.
     """
-    moves = (
-        f"{quoted(*source)} TO {quoted(*target)}"
-        for own in (old, new)
-        for source, target in sorted(own, key=lambda move: folded(move[0]) in parents)
-    )
-    return f"RENAME TABLE {', '.join(moves)}"
+    moves = *old, *sorted(new, key=lambda move: folded(move[0]) in parents)
+    return f"RENAME TABLE {', '.join(f'{quoted(*name)} TO {quoted(*to)}' for name, to in moves)}"

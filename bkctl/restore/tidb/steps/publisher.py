@@ -25,6 +25,9 @@ class Publisher:
     counts_orphans_last = False
     """Whether the application can write to the tables before they have all foreign keys."""
 
+    refreshed_cluster = 0
+    """The cluster's ID if a later --replace may drop the new tables."""
+
     def __init__(self, job: Job) -> None:
         self._job = job
 
