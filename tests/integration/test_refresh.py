@@ -271,7 +271,7 @@ def test_an_idle_transaction_is_named_and_delays_the_swap(production, staging):
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as running:
             try:
                 told = next(each for each in running.stderr if "waits for session" in each)
-                during = [each for each in schemas(staging)[1] if "_restoring_" not in each[1]]
+                during = [each for each in schemas(staging)[1] if b"_restoring_" not in each[1]]
             finally:
                 idle.rows("ROLLBACK")
             running.stderr.read()
