@@ -156,13 +156,14 @@ class Checksums:
         def build(own: KeySet) -> BatchGetRequest:
             return BatchGetRequest(keys=[each for each in keys if each in own], version=self._ts)
 
-        pairs = []
-        while keys and not pairs:
+        while keys:
             pairs, answered = self._ask(
                 stores, KeySet((KeyRange(keys[0], keys[-1] + b"\0"),)), build
             )
+            if pairs:
+                return True
             keys = keys[bisect_left(keys, answered.span.end_key) :]
-        return bool(pairs)
+        return False
 
     def seconds_shunned(self) -> float:
         """Return for how long some store is still left alone."""

@@ -14,7 +14,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from bkctl.codec.tso import compose, format_ts
-from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.tidb.schema.ddl_jobs import (
     DROP_SCHEMA,
     DROP_TABLE,
@@ -30,7 +29,8 @@ from bkctl.tidb.tablecodec import TablePart, hash_range, string_key
 from bkctl.user_data import private
 
 DAY = compose(86_400_000)
-_QUEUE, _JOB_COLUMN = TablePart(2**48 - 2), 5
+_NEVER = (1 << 64) - 1
+_QUEUE, JOB_COLUMN = TablePart(2**48 - 2), 5
 QUEUE_KEYS = _QUEUE.prefix, _QUEUE.end
 """The rows of `mysql.tidb_ddl_job`, which has the unfinished jobs and a fixed ID."""
 _FIRST_IDS, _BATCH_JOBS = 32, 256
@@ -125,7 +125,7 @@ class Drop(Struct, frozen=True):
     @property
     def is_unfinished(self) -> bool:
         """Whether the job was still in TiDB's queue, for example waiting for a transaction."""
-        return self.finished_ts == MAX_TS
+        return self.finished_ts == _NEVER
 
     @property
     def is_of_partitions(self) -> bool:
@@ -165,15 +165,13 @@ class DropJobs:
             with decoding_jobs(source):
                 self._add(_DECODER.decode(data), end_ts)
 
-    def read_queue(self, rows: Iterable[bytes], source: str) -> None:
-        """Add the unfinished jobs in the `rows` of `QUEUE_KEYS`, or raise CorruptionError."""
-        from bkctl.tidb.row.decode import text_in_row
-
-        for data in filter(None, (text_in_row(each, _JOB_COLUMN) for each in rows)):
+    def read_queue(self, jobs: Iterable[bytes], source: str) -> None:
+        """Add the JSON `jobs` that are unfinished, or raise CorruptionError."""
+        for data in jobs:
             with decoding_jobs(source):
                 job = _DECODER.decode(data)
             if job.state not in _ABANDONED and job.id not in self._drops and self._is_drop(job):
-                self._keep(job, [] if job.type == DROP_SCHEMA else [job.table_id], MAX_TS)
+                self._keep(job, [] if job.type == DROP_SCHEMA else [job.table_id], _NEVER)
 
     @property
     def later_keys(self) -> tuple[bytes, bytes]:

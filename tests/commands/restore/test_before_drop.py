@@ -12,7 +12,7 @@ import pytest
 from bkctl.clients.pd import PdClient
 from bkctl.errors import StorageError
 from bkctl.export.sources.from_chain import ChainContents
-from bkctl.history.sources.drops.request import DropRequest
+from bkctl.history.sources.drops.request import DropRequest, queued_jobs
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.read.chain_reader import open_chain
@@ -201,7 +201,7 @@ def cluster(shop, monkeypatch):
 
     def ask(request, jobs, cluster_id):
         jobs.read((json.dumps(each).encode() for each in shop.jobs), shop.now, "the cluster")
-        jobs.read_queue(shop.queue, "the cluster")
+        jobs.read_queue(queued_jobs(shop.queue), "the cluster")
         return True
 
     monkeypatch.setattr(DropRequest, "ask_cluster", ask)
@@ -589,7 +589,7 @@ def test_the_queue_in_a_real_log():
     with open_storage(parse_storage(str(real_backups() / "log"))) as storage:
         log = open_log(storage)
         versions = LogWindow(log, log.range.start_ts, log.range.end_ts).versions(*QUEUE_KEYS)
-        jobs.read_queue((each.value for each in versions if each.value), log.where)
+        jobs.read_queue(queued_jobs(each.value for each in versions if each.value), log.where)
     assert ("DROP TABLE", "crm.gone") in [(e.kind, e.name) for e in jobs.newest_first()]
 
 

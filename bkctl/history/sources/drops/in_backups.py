@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.errors import BACKUP_ARGUMENT, Advice, DamagedBackupError, NoSuchTableError, UsageError
-from bkctl.history.sources.drops.request import DropRequest
+from bkctl.history.sources.drops.request import DropRequest, queued_jobs
 from bkctl.history.sources.drops.statement import (
     Moment,
     SeveralMomentsError,
@@ -62,7 +62,8 @@ class _Search:
         jobs.read(stored, newest.end_ts, newest.backups[-1])
         is_asked = request.ask_cluster(jobs, newest.newest[1].cluster_id)
         if not is_asked:
-            jobs.read_queue((row for _, row in newest.pairs(*QUEUE_KEYS)), newest.backups[-1])
+            rows = (row for _, row in newest.pairs(*QUEUE_KEYS))
+            jobs.read_queue(queued_jobs(rows), newest.backups[-1])
         known_until = 0 if is_asked else newest.end_ts
         tables_at = cache(self._tables_at)
         if request.backup.name is not None:

@@ -13,7 +13,7 @@ from functools import cache
 from bkctl.codec.tso import describe_ts, format_ts
 from bkctl.errors import Advice, UsageError
 from bkctl.history.sources.drops.in_backups import is_in_later_backup
-from bkctl.history.sources.drops.request import DropRequest
+from bkctl.history.sources.drops.request import DropRequest, queued_jobs
 from bkctl.history.sources.drops.statement import (
     Moment,
     Statement,
@@ -64,7 +64,7 @@ def moment_in_log(request: DropRequest, storage: Storage, log: LogBackup) -> Mom
     )
     known_until = 0 if request.ask_cluster(jobs, log.cluster_id) else end_ts
     if known_until:
-        jobs.read_queue(_queued_rows(log), log.where)
+        jobs.read_queue(queued_jobs(_queued_rows(log)), log.where)
     if (statement := find_statement(jobs, tables_at, choice.at)) is None:
         raise _no_drop(log, is_known=not known_until)
     if statement.finished_ts > end_ts:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.repository.read.chain_reader import BackupChoice
-from bkctl.tidb.schema.drop_jobs import QUEUE_KEYS, DropJobs
+from bkctl.tidb.schema.drop_jobs import JOB_COLUMN, QUEUE_KEYS, DropJobs
 from bkctl.tidb.table_filter import TableFilter
 
 if TYPE_CHECKING:
     from bkctl.security import Tls
+
+
+def queued_jobs(rows: Iterable[bytes]) -> Iterator[bytes]:
+    """Return the JSON of the DDL jobs in the `rows` of `QUEUE_KEYS`."""
+    from bkctl.tidb.row.decode import text_in_row
+
+    return filter(None, (text_in_row(each, JOB_COLUMN) for each in rows))
 
 
 class DropRequest(Struct, frozen=True):
@@ -47,5 +54,5 @@ class DropRequest(Struct, frozen=True):
                 return (value for _, value in pairs_of(pages_at(StoreClient(pd), ts, start, end)))
 
             jobs.read(values(*jobs.later_keys), MAX_TS, "the cluster")
-            jobs.read_queue(values(*QUEUE_KEYS), "the cluster")
+            jobs.read_queue(queued_jobs(values(*QUEUE_KEYS)), "the cluster")
         return True
