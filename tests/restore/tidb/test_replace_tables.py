@@ -284,11 +284,15 @@ def add_copy(site, *keys):
 @pytest.mark.parametrize("name", ["to_a", "other_name"])
 def test_a_renamed_child_keeps_its_live_parent_after_kills(site, name):
     add_copy(site, foreign_key(name, "a_parent"))
+    first = ids(site)["copy"]
     assert site.interrupt(STEPS["swap"], "monday", *COPY).code == 1
     assert site.interrupt(STEPS["load"], "tuesday", *COPY).code == 1
     assert site.restore("tuesday", *COPY).code == 0
     assert site.tidb.foreign_keys() == KEYS | {("copy", "to_a", "a_parent", True)}
-    assert ids(site).keys() == {*BACKED_UP, "live", "copy"}
+    # No refresh had put the first copy there, so only that one is kept.
+    (kept,) = ids(site).keys() - {*BACKED_UP, "live", "copy"}
+    assert ids(site)[kept] == first
+    assert ids(site).keys() >= {*BACKED_UP, "live", "copy"}
 
 
 def test_a_key_that_the_replaced_table_enforced_is_not_lost_silently(site):
