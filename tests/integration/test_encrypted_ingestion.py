@@ -87,6 +87,7 @@ class Site:
     def restore(self, database, *keys):
         """Restore the tables, and return whether the log has got their files."""
         tables = bkctl(*self.command(database, *keys))["tables"]
+        assert [each["checks"] for each in tables] == [["comparison"]] * len(_TABLES)
         (way,) = {(each["copied_to"], *each["written_for"]) for each in tables}
         return {(_TASK,): True, ("", _TASK): False}[way]
 
