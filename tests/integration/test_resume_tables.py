@@ -110,8 +110,8 @@ def test_a_restore_is_resumed_after_each_statement(cluster, monkeypatch):
     print(*sorted(seen), sep="\n")
     assert not [each for each in warnings if "loaded again" in str(each)]
     assert any("RENAME INDEX" in each for each in seen)
-    assert [replace(each, new_name="", checks=()) for each in result.tables] == [
-        replace(each, new_name="", checks=()) for each in expected.tables
+    assert [replace(each, new_name="") for each in result.tables] == [
+        replace(each, new_name="") for each in expected.tables
     ]
     assert not result.left_out
     assert not result.is_different

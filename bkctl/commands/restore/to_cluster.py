@@ -99,7 +99,8 @@ class IntoCluster(OptionGroup, frozen=True):
             "--verify/--no-verify",
             help=(
                 "With --pd or --tidb, compare the restored data with the backup, and with --tidb "
-                "also the indexes with the rows. Default: wherever no client can have written."
+                "also the indexes with the rows. Default: wherever no client can have written, "
+                "but not the indexes of a byte-exact copy."
             ),
         ),
     ] = None

@@ -67,6 +67,7 @@ class TableProgress(Struct, omit_defaults=True):
     - `old_id`: the ID of the cluster's table that it replaces, or 0.
     - `repairs`: the SQL that makes its indexes unique again.
     - `omitted`: the SQL of the checks and statistics that its last completion has left out.
+    - `checks`: those that its last completion has covered, as in `RestoredTable`.
     """
 
     stage: Stage = Stage.NEW
@@ -91,6 +92,7 @@ class TableProgress(Struct, omit_defaults=True):
     old_id: int = 0
     repairs: tuple[LeftSql, ...] = ()
     omitted: tuple[LeftSql, ...] = ()
+    checks: tuple[str, ...] = ()
 
     def keep_notes(self, notes: Iterable[Message]) -> None:
         """Record a table's notes for a later run, without the marks of user data."""

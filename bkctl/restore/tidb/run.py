@@ -101,7 +101,6 @@ class _Done(Struct, frozen=True):
     """What the steps from the load on have found, with the `methods` for the last subscribers.
 
     A table with one of the `problems` keeps its temporary name. `changed` is left to the user.
-    `checks` has the tables that each check has covered.
     """
 
     methods: LoadMethods
@@ -112,7 +111,7 @@ class _Done(Struct, frozen=True):
     orphans: Sequence[Orphans] = ()
     ttl_errors: Mapping[TableName, str] = {}
     sizes: Mapping[TableName, TableSize] = {}
-    checks: Mapping[str, Collection[TableName]] = {}
+    compared: Collection[TableName] = ()
     exact_copies: Collection[TableName] = ()
 
 
@@ -218,7 +217,7 @@ def _load(
     job.warn(routine(f"the tables are loaded; {VERIFYING}"))
     verifier.run(workers, job.borders, advance)
     done = _Done(checked.methods, verifier.problems, verifier.pairs)
-    return replace(done, checks={COMPARISON: verifier.tables}, exact_copies=verifier.exact_copies)
+    return replace(done, compared=verifier.tables, exact_copies=verifier.exact_copies)
 
 
 def _verifier(job: Job, created: dict[TableName, Table]) -> TableVerifier | None:
@@ -292,8 +291,11 @@ def _complete(checked: Checked, created: dict[TableName, Table], loaded: _Done) 
         if low := list(find_low_counters(completer.counters.get(name, found), found)):
             problems.setdefault(name, "; ".join(low))
     methods, seconds = _check_renames(checked, problems), completer.check_seconds
-    done = _Done(methods, problems, loaded.pairs_read, seconds, completer.changed, orphans)
-    return replace(done, checks={**loaded.checks, ADMIN_CHECK: completer.checked})
+    covered = {COMPARISON: loaded.compared, ADMIN_CHECK: completer.checked}
+    with job.checkpoint.changing():
+        for name in (each.new_name for each in job.tables.with_rows):
+            job.records[name].checks = tuple(e for e, own in covered.items() if name in own)
+    return _Done(methods, problems, loaded.pairs_read, seconds, completer.changed, orphans)
 
 
 def _tables_to_check(job: Job, exact_copies: Collection[TableName]) -> set[TableName]:
@@ -426,7 +428,7 @@ def _result(checked: Checked, done: _Done, started_at: float) -> TablesResult:
                 () if left_out else done.methods.written_for(each),
                 private(set_ttl(quoted(*name), is_on=True)) if needs_ttl else "",
                 "" if left_out else done.methods.copied_to(each),
-                () if problem else tuple(e for e, own in done.checks.items() if name in own),
+                () if problem else job.records[name].checks,
             )
         )
         if not job.records[name].is_exact:
