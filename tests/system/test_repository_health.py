@@ -267,7 +267,8 @@ def test_a_corrupt_chain_takes_no_place_and_expires_as_usual(site, monkeypatch, 
     assert site.names() == {"old", "full", "incr"}
     site.backup("next", 3, "--incremental")
     site.run("prune", "--keep-last", 1)
-    assert os.listdir(site.repo) == ["next"]
+    assert set(os.listdir(site.repo)) - {".bkctl-cache"} == {"next"}
+    assert {each.name for each in site.repo.glob(".bkctl-cache/backups/*")} <= {"next"}
 
 
 def test_all_commands_agree_on_latest_and_a_scheduled_check_covers_each_chain(site, tmp_path):

@@ -30,8 +30,10 @@ _LARGE_SEGMENT_KEYS = 1 << 22
 _MAX_START_BYTES = 384  # A segment's first key is stored in the report, so it must be short.
 # A version with more words than this counts as several, to limit the memory.
 _USUAL_WORDS = 16
-# Fewer keys, all with short values, are as quick to read from the chain.
+# Fewer keys are as quick to read from the chain. After that, the confirmation downloads their
+# values too, so a long value counts as many keys.
 _MIN_SKETCHED_KEYS = 1024
+_LONG_VALUE_WEIGHT = 32
 # A sketch has room for thrice the versions that were last replaced, within these shares of all.
 _LEAST_ROOM, _MOST_ROOM = 1 / 16, 1 / 4
 _LEAST_VERSIONS = 16
@@ -189,7 +191,8 @@ class SectionWriter:
         self._weight -= sum(each.weight for each in batches)
         digest, count = add_digests(e.digest for e in batches), sum(e.count for e in batches)
         place, size, earlier = None, 0, self._earlier
-        is_small = count < _MIN_SKETCHED_KEYS and not any(each.has_long for each in batches)
+        weight = _LONG_VALUE_WEIGHT if any(each.has_long for each in batches) else 1
+        is_small = count * weight < _MIN_SKETCHED_KEYS
         if earlier.sketch and earlier.digest == digest:
             place, size = earlier.sketch, earlier.size
         elif self._parts is not None and (self._sections or self._batches or not is_small):
