@@ -114,7 +114,7 @@ def test_tidb_salvages_a_damaged_table_and_renames_an_existing_one(made: Made) -
         done = followed(refused)
         assert (done.code, "shop.orders, 20 rows" in done.stdout) == (8, True), done.stderr
         refused = restore(made, cluster, sql, "--filter", "shop.orders")
-        done = followed(refused)
+        done = followed(refused, 0)
         assert (refused.code, done.code) == (2, 0), done.stderr
         assert tidb.tables.keys() == {("shop", "orders"), ("shop", "orders_old")}
 

@@ -48,19 +48,21 @@ def test_base_is_not_read_for_ordinary_changes(nights, base_scans):
 
 
 @pytest.mark.parametrize(
-    "traceless",
+    ("traceless", "is_read"),
     [
-        pytest.param(lambda nights: nights.store.collect_garbage(b"k2", at(15)), id="collected"),
-        pytest.param(lambda nights: nights.ingest(2, b"old", [b"m"]), id="imported"),
-        pytest.param(lambda nights: nights.put(b"k7", 9, b"late"), id="late"),
-        pytest.param(lambda nights: nights.drop(b"k8", b"l"), id="dropped"),
+        pytest.param(
+            lambda nights: nights.store.collect_garbage(b"k2", at(15)), False, id="collected"
+        ),
+        pytest.param(lambda nights: nights.ingest(2, b"old", [b"m"]), True, id="imported"),
+        pytest.param(lambda nights: nights.put(b"k7", 9, b"late"), True, id="late"),
+        pytest.param(lambda nights: nights.drop(b"k8", b"l"), False, id="dropped"),
     ],
 )
-def test_base_is_read_if_old_versions_have_changed(nights, base_scans, traceless):
+def test_base_is_read_only_if_old_versions_were_added(nights, base_scans, traceless, is_read):
     traceless(nights)
     compacted_night(nights, "two", 20)
     assert nights.shown() == nights.there
-    assert base_scans
+    assert bool(base_scans) == is_read
 
 
 def test_key_with_a_gc_fence_and_a_collected_delete_is_omitted(nights):

@@ -45,7 +45,7 @@ def restored(table: Table, tidb: Tidb65) -> NewTables:
     chosen = [ChosenTable(NAME, NAME, {}, table, tuple(table.foreign_keys))]
     tables = NewTables(cast(SqlClient, tidb), chosen, 1)
     tables.create()
-    publish(cast(SqlClient, tidb), tables, tables.with_rows, is_replicated=False)
+    publish(cast(SqlClient, tidb), tables, tables.with_rows, (), is_replicated=False)
     return tables
 
 

@@ -100,7 +100,9 @@ def test_a_long_list_of_gaps_is_truncated(capsys: pytest.CaptureFixture[str]) ->
 
 def test_an_empty_plan_is_reported_as_empty(capsys: pytest.CaptureFixture[str]) -> None:
     lines = shown(capsys, region(1, b"", b"", THERE))
-    assert lines[0] == "total: 0 ranges"
+    assert lines[0] == (
+        "total: 0 ranges, because the store leads no Region to read (leader is on store 4)"
+    )
 
 
 def test_totals_are_lower_bounds_if_estimates_are_missing(
