@@ -122,7 +122,7 @@ def test_advice_fits_an_application_that_runs_its_own_gc(tmp_path: Path) -> None
                 b"m", [Change("write", key, None) for key, _ in data.scan("write", b"z", b"{")]
             )
         cluster.commit(b"myjfs\xfdk", cluster.now(), cluster.now(), b"v")
-        assert (done.code, "Nothing needs to be done" in done.stderr) == (0, True)
+        assert (done.returncode, "Nothing needs to be done" in done.stderr) == (0, True)
         assert "--gc-ttl" not in done.stderr
         for stores in ((), ("--db", cluster.store_path(1))):
             refused = bkctl("changes", *stores, *pd, "--start-ts", start)
