@@ -130,7 +130,7 @@ class Comparison:
                         yield number
 
     def compare_again(self, chain: DraftChain, keys: KeySet) -> None:
-        """Compare the pieces anew whose `keys` have other files in `chain`."""
+        """Compare again the pieces whose `keys` have other files in `chain`."""
         self._chain = chain
         due = [e for e in (*self.confirmed, *self.different) if keys.meets(e.keys.span)]
         while due or self._reading:

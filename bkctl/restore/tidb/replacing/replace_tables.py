@@ -229,17 +229,17 @@ class Replacer(Publisher):
     def _feed_obstacles(self, feeds: Sequence[Changefeed]) -> Iterator[tuple[ChosenTable, str]]:
         """Yield the tables whose swap would stop a changefeed or get lost in it, and why."""
         tables, asides = self._tables, [self._asides(is_kept=each) for each in self._fates]
-        anew = "Drop the table first, and omit --replace"
+        remedy = "Drop the table first, and omit --replace"
         for group in self._groups(tables.with_rows) if feeds else ():
             old = [tables.replaced[e.new_name] for e in group if e.new_name in tables.replaced]
             is_mixed = len({*map(has_row_key, (*old, *(e.table for e in group)))}) > 1
             for each, feed in product((e for e in group if e.new_name in tables.replaced), feeds):
                 name, stops = each.new_name, f"{feed.label} would not follow the RENAME TABLE"
                 if not feed.follows_rename(tables.temporary_name(each), name):
-                    yield each, f"{stops}. {anew}"
+                    yield each, f"{stops}. {remedy}"
                 elif is_mixed and any(feed.takes(one.new_name) for one in group):
                     why = "a RENAME TABLE of tables with and without a unique key"
-                    yield each, f"{feed.label} would stop at {why}. {anew}"
+                    yield each, f"{feed.label} would stop at {why}. {remedy}"
                 elif not all(follows_move(feed, name, aside[name]) for aside in asides):
                     rules = (f"{database_aside(name[0], '*', is_kept=e)}.*" for e in self._fates)
                     like = f"{private(' and '.join(rules))} like this table"
