@@ -38,6 +38,12 @@ def scratch_database(work_dir: Path | None) -> Iterator[sqlite3.Connection]:
             ) from None
 
 
+def run_script(database: sqlite3.Connection, script: str) -> None:
+    """Run the statements of `script`, which `executescript` would compile again in each call."""
+    for statement in script.split(";"):
+        database.execute(statement)
+
+
 class Inserter:
     """Inserts rows into a table in multi-row statements. Call `flush` before reading the table.
 

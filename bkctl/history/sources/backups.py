@@ -295,13 +295,21 @@ class _NetHistory:
             for one, other in zip(old.coverage.usable, new.coverage.usable[:shared], strict=True)
         )
         if not is_continued or (old, new) != (self._old.chain, self._new.chain):
-            bounds = keys.start_key, keys.end_key
-            yield from _aligned(old.pairs(*bounds), new.pairs(*bounds))
+            yield from _aligned(_pairs(old, keys), _pairs(new, keys))
             return
         # Only the keys in the later incremental backups can differ.
-        before = self._old_values.cursor(keys.end_key)
-        for key, after in new.versions_after(shared - 1, keys):
+        few, before = new.few_versions(keys, shared), None
+        changed = new.versions_after(shared - 1, keys) if few is None else sorted(few.items())
+        for key, after in changed:
+            if before is None:
+                before = old.few_versions(keys) or self._old_values.cursor(keys.end_key)
             yield key, before.get(key), after
+
+
+def _pairs(chain: ChainReader, keys: KeyRange) -> _Pairs:
+    if (few := chain.few_versions(keys)) is None:
+        return chain.pairs(keys.start_key, keys.end_key)
+    return ((key, value) for key, value in sorted(few.items()) if value is not None)
 
 
 def _aligned(old: _Pairs, new: _Pairs) -> _Differences:

@@ -1,7 +1,7 @@
 """Carries key histories from the workers that scan stores to the command, in temporary files.
 
 A range with changes has one SST file, which provides compression, checksums and encryption. Each of
-its records is a chunk of consecutive histories:
+its records is a chunk of consecutive histories, which belong to one table or partition:
 
     key      the chunk's last key, memcomparable | chunk number (8) | 1 for a hot key, or 0
     value    a MessagePack array of KeyHistory
@@ -33,6 +33,7 @@ from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.source.consumer import AllVersionsConsumer
 from bkctl.sst.read.reader import SstReader
 from bkctl.sst.write.writer import FinishedSst, SstWriter
+from bkctl.tidb.tablecodec import RECORD_SIZE, TABLE
 
 if TYPE_CHECKING:
     from bkctl.codec.encryption.cipher import Cipher
@@ -80,7 +81,7 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
             found = _in_chunks((KeyHistory(key, value, []), value) for key, value in pairs)
         else:
             found = history_batches(records, task.start_ts, task.end_ts, task.staging)
-        chunks = _with_hot_keys_divided(found)
+        chunks = _divided(found)
         if (first := next(chunks, None)) is None:
             return [], newest_ts
         name, cipher = f"{scan.number}-{task.writer}.sst", task.cipher or task.staging_cipher
@@ -121,23 +122,25 @@ class HistoryWriter(AllVersionsConsumer, frozen=True):
         return [scan.saver.save(sst, describe)], newest_ts
 
 
-def _with_hot_keys_divided(
-    batches: Iterable[list[KeyHistory]],
-) -> Iterator[tuple[list[KeyHistory], bool]]:
-    """Yield batches of key histories, splitting a key with very many versions into chunks.
+def _divided(batches: Iterable[list[KeyHistory]]) -> Iterator[tuple[list[KeyHistory], bool]]:
+    """Split batches of key histories into chunks, at each table and within a hot key.
 
-    Each batch comes with a flag that is True for such a chunk.
+    Each chunk comes with a flag that is True for a hot key.
     """
     for batch in batches:
         first = batch[0]
         if isinstance(first.versions, list):
-            yield batch, False
+            yield from ((list(own), False) for _, own in groupby(batch, _table_part))
             continue
         entries = (
             (KeyHistory(first.key, None if place else first.before, [each]), each.value)
             for place, each in enumerate(first.versions)
         )
         yield from zip(_in_chunks(entries), repeat(True))
+
+
+def _table_part(history: KeyHistory) -> bytes:
+    return history.key[:RECORD_SIZE] if history.key.startswith(TABLE) else b""
 
 
 def _in_chunks(entries: Iterable[tuple[KeyHistory, bytes | None]]) -> Iterator[list[KeyHistory]]:

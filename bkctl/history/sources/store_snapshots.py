@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import pairwise
 from operator import attrgetter
 
 from msgspec import Struct
@@ -84,9 +85,13 @@ class StoreSnapshots:
         return KeySet.of(taken), ranges
 
     def scan(
-        self, ranges: Sequence[BackupRange], output: ScanOutput, context: RunContext
+        self, keys: KeySet, ranges: Sequence[BackupRange], output: ScanOutput, context: RunContext
     ) -> RunResult:
-        """Scan ascending `ranges` into `output`, with retries and repairs for ranges that fail."""
+        """Scan the ascending `ranges` of `keys` into `output`, with retries and repairs.
+
+        The files can also have keys outside `keys`, whose histories may be wrong.
+        """
+        gaps = (KeyRange(encode(a.end_key), encode(b.start_key)) for a, b in pairwise(keys.ranges))
         lower, upper = ranges[0].data_start_key, ranges[-1].data_end_key
         reads = tuple(
             replace(
@@ -97,7 +102,7 @@ class StoreSnapshots:
         )
         plan = replace(self.plan.plan, ranges=tuple(ranges))
         read = replace(self.plan, plan=plan, reads=reads, refused=())
-        return scan_plan(self.reading, read, output, (), context)
+        return scan_plan(replace(self.reading, ignored=KeySet.of(gaps)), read, output, (), context)
 
     def missing(self, wanted: KeySet) -> Iterator[Unreadable]:
         """Yield the key ranges that overlap `wanted`, and that the plan cannot read."""

@@ -62,7 +62,6 @@ from bkctl.verdict.notice import Message, Notice, Notify, routine
 if TYPE_CHECKING:
     from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
     from bkctl.repository.backupmeta.meta import BackupFile
-    from bkctl.source.model.output import ScanOutput
 
 _DATABASES = b"mDBs", b"mDBt"
 _LOCK_SECONDS_WITHOUT_PD = 32.0
@@ -288,7 +287,8 @@ class StoreHistory:
         errors = [(each.keys, each.error(taken)) for each in snapshots.missing(taken)]
         result, scans = RunResult(), _Scans()
         if ranges:
-            result = snapshots.scan(ranges, self._output, replace(self._context, listener=scans))
+            context = replace(self._context, listener=scans)
+            result = snapshots.scan(taken, ranges, self._output, context)
         errors += (
             (raw_keys(each.backup_range), _error_for(each, is_live=snapshots.is_live))
             for each in result.failures

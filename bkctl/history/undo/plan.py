@@ -31,6 +31,7 @@ from bkctl.history.undo.analysis.column_changes import (
     ColumnChanges,
 )
 from bkctl.history.undo.analysis.index_entries import ChangedIndexEntries
+from bkctl.history.undo.analysis.kept_rows import KeptRows
 from bkctl.history.undo.analysis.narrow_updates import NarrowUpdates
 from bkctl.history.undo.analysis.parent_locks import ParentLocks
 from bkctl.history.undo.analysis.restored import (
@@ -125,14 +126,14 @@ def plan_undo(
         )
     names = {each.definitions[-1].info.full_name.lower() for each in tables if each.until is None}
     space, restored_ts = 0, restored_until(history)
-    written = set(surveyed)
+    written, rows = set(surveyed), KeptRows(history, plan.database)
     # The search reads parts of all tables, which a filter is meant to avoid.
     if request.txns and wanted is None and isinstance(history, FindsTransactions):
         ids = history.tables_of(request.txns)
         written = {n for n in written if ids is None or any(e.id in ids for e in surveyed[n])}
     expect_rows(history, (e for name, parts in surveyed.items() if name in written for e in parts))
     for name, parts in surveyed.items():
-        found = survey(history, parts, request, live, names, restored_ts, is_read=name in written)
+        found = survey(rows, parts, request, live, names, restored_ts, is_read=name in written)
         plan.found_txns |= found.txns
         if found.obstacle:
             plan.left_out[name] = found.obstacle
@@ -153,7 +154,7 @@ def plan_undo(
         parents = {each.parent for each in references(tables) if each.child in children}
         if wanted is not None and parents - names:
             tables = physical_tables(history, wanted, with_foreign_keys=True, also=parents)
-        _Planner(history, tables, request, plan, live).run(changed)
+        _Planner(rows, tables, request, plan, live).run(changed)
     if plan.counts and plan.omissions.keys & SCHEMA_KEYS:
         plan.notes.append(Notice(Kind.UNKNOWN_DDL))
 
@@ -161,12 +162,13 @@ def plan_undo(
 class _Planner:
     def __init__(
         self,
-        history: History,
+        rows: KeptRows,
         tables: Sequence[PhysicalTable],
         request: UndoRequest,
         plan: UndoPlan,
         live: LiveTables | None,
     ) -> None:
+        self._rows, history = rows, rows.history
         self._live, self._entries = live, ChangedIndexEntries(history, plan.database)
         self._history, self._request, self._plan = history, request, plan
         self._tables = {name.lower(): parts for name, parts in by_name(tables).items()}
@@ -272,7 +274,7 @@ class _Planner:
         writes = TableWrites(self._plan.database, sql)
         for part in live:
             skipped = self._undecodable(part) if is_reverted else NO_KEYS
-            writes.read(self._history, part, self._author, skipped)
+            writes.read(self._rows, part, self._author, skipped)
         self._plan.is_busy |= writes.is_busy(self._history.end_ts)
         constraints = Constraints(sql, self._references[sql.name.lower()])
         self._constraints[sql.name] = constraints
@@ -365,7 +367,7 @@ class _Planner:
         self, parts: Sequence[PhysicalTable], *, is_reverted: bool
     ) -> TableStatements:
         counters = Counters(parts[0], self._live if is_reverted else None)
-        substitutes = any(has_substitutes(self._history, each) for each in parts)
+        substitutes = any(has_substitutes(self._rows, each) for each in parts)
         oldest = min(parts, key=lambda each: each.definitions[0].since)
         columns = column_history.ColumnHistory(oldest, self._plan.database)
         definition = parts[0].definitions[-1]

@@ -110,9 +110,14 @@ class _SortedFiles:
     """Reads a backup's SST files of one column family, in key order."""
 
     def __init__(
-        self, backup_dir: BackupDir, files: Iterable[BackupFile], cipher: Cipher | None
+        self,
+        backup_dir: BackupDir,
+        files: Iterable[BackupFile],
+        cipher: Cipher | None,
+        *,
+        checks_sizes: bool = False,
     ) -> None:
-        self._backup_dir, self._cipher = backup_dir, cipher
+        self._backup_dir, self._cipher, self._checks_sizes = backup_dir, cipher, checks_sizes
         self._files = sorted(files, key=_file_start_key)
 
     def between(self, start: bytes, end: bytes) -> Iterator[BackupFile]:
@@ -139,6 +144,8 @@ class _SortedFiles:
         """
         end = stored_end(file, whole)
         stored = opened.enter_context(self._backup_dir.open_file(file.name, end, file.size))
+        if self._checks_sizes and stored.size != file.size:
+            raise CorruptionError(f"{file.name}: the file's size does not match backupmeta")
         sst = SstReader(plain_reader(stored, file, self._cipher), file.name)
         if bounds is not None and end < stored.size:
             stored.expect(*stored_extent(file, *sst.extent(*bounds)))
@@ -155,11 +162,12 @@ class BackupSnapshot:
         cipher: Cipher | None = None,
         *,
         reads_all: bool = False,
+        checks_sizes: bool = False,
     ) -> None:
         """Prepare to read a backup, given all its SST `files`; `cipher` decrypts encrypted ones."""
         files, self._reads_all = list(files), reads_all
         writes = (file for file in files if file.cf == "write")
-        self._writes = _SortedFiles(backup_dir, writes, cipher)
+        self._writes = _SortedFiles(backup_dir, writes, cipher, checks_sizes=checks_sizes)
         self._defaults = {file.start_key: file for file in files if file.cf == "default"}
 
     def pairs(self, start: bytes, end: bytes) -> _Pairs:

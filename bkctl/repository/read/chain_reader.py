@@ -81,6 +81,9 @@ if TYPE_CHECKING:
     from bkctl.tidb.schema.meta_reader import TableInfo
     from bkctl.tidb.schema.named_keys import NamedKeys
 
+# Decoding in batches has a fixed cost for each file, which about 200 pairs make up for.
+_FEW_BYTES, _BYTES_PER_PAIR = 64 << 10, 300
+
 
 class KeyState(StrEnum):
     """The outcome of looking up a key in a backup chain: found, deleted, expired and so on."""
@@ -224,6 +227,32 @@ class ChainReader:
             layers = self._usable_layers()[number + 1 :]
             for batch in merge_chain(layers, keys.start_key, keys.end_key):
                 yield from ((each.key, each.value) for each in batch.versions())
+
+    def few_versions(self, keys: KeyRange, first: int = 0) -> dict[bytes, bytes | None] | None:
+        """Return the final values of `keys` in the backups from position `first` on, if few.
+
+        The chain must be transactional. A value of None stands for a delete. Return None if the
+        files are large or damaged; the other methods then report the damage that affects them.
+        """
+        found: dict[bytes, bytes | None] = {}
+        cost = 0
+        for layer, (backup, usable) in zip(
+            self._layers[first:], self._usable_layers()[first:], strict=True
+        ):
+            if not (files := list(backup.files_in(keys.start_key, keys.end_key))):
+                continue
+            cost += sum((e.size or _FEW_BYTES) + _BYTES_PER_PAIR * e.total_kvs for e in files)
+            if cost >= _FEW_BYTES:
+                return None
+            reader = BackupSnapshot(layer.backup_dir, files, self.cipher, checks_sizes=True)
+            try:
+                for part in usable.within(keys).ranges:
+                    # Should a file have several versions of a key, the first one is the newest.
+                    versions = reversed([*reader.versions(part.start_key, part.end_key)])
+                    found.update((each.key, each.value) for each in versions)
+            except (NotFoundError, CorruptionError):
+                return None
+        return found
 
     @property
     def newest(self) -> tuple[BackupDir, BackupMeta]:

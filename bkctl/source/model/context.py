@@ -66,6 +66,8 @@ class Reading(Struct, frozen=True, kw_only=True):
     - `checks_start`: whether a retry fails if GC has passed the start, and there is no `base`.
     - `may_omit`: whether keys that turn out to be unreadable during the scan are omitted.
     - `keeps_files`: whether the snapshots are read at other keys after the planned ranges.
+    - `ignored`: encoded keys outside the planned ranges that the command ignores in the output, so
+      that small ranges can be joined across them.
     - `is_resumable`: whether the command can continue a failed scan with `--resume`.
     - `split_factor`: 0 on the first snapshots. After they have released their files, how many times
       smaller than usual the ranges are made.
@@ -88,6 +90,7 @@ class Reading(Struct, frozen=True, kw_only=True):
     checks_start: bool = True
     may_omit: bool = False
     keeps_files: bool = False
+    ignored: KeySet = NO_KEYS
     is_resumable: bool = True
     split_factor: int = 0
     is_part: bool = False

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import batched
 
 from msgspec.structs import replace
 
+from bkctl.keys import KeyRange, KeySet
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import group_by_store
-from bkctl.source.dispatch.coalesce_ranges import join
+from bkctl.source.dispatch.coalesce_ranges import JoinedRange, join, members_of
 from bkctl.source.dispatch.digest_ranges import cut_by_contents, cut_by_sums, divide_outgrown
 from bkctl.source.dispatch.split_ranges import Sizes, balance, subdivided
 from bkctl.source.model.context import Reading, ReadPlan, RunContext
@@ -19,6 +21,8 @@ _MIN_ENCRYPTED_PIECE_SIZE = 64 << 20
 _MIN_RENEWED_PIECE_SIZE = 256 << 10
 # Smaller pieces of a Region depend on the number of workers, and are no sign of growth.
 _MIN_GROWN_PIECE_SIZE = 32 << 20
+# Among fewer ranges in an SST file, the keys between two of them can cost more than a new scan.
+_MIN_RANGES_IN_FILE, _MAX_JOINED = 32, 64
 
 
 def with_file_sections(
@@ -90,8 +94,27 @@ def balance_ranges(
             fitted = cut_by_sums(own, reading.base.sums)
             own = list(divide_outgrown(fitted, cuts, sizes, reading.request.piece_size))
         parts = balance(own, files, jobs, piece_size, blobs)
-        found += join(parts, sizes, jobs) if joins else parts
+        found += _across(reading.ignored, join(parts, sizes, jobs), sizes) if joins else parts
     return found
+
+
+def _across(gaps: KeySet, ranges: Iterable[BackupRange], sizes: Sizes) -> Iterator[BackupRange]:
+    """Join the ranges that have only `gaps` between them, and lie within the same SST files.
+
+    If a joined range fails, its members are read again without the gaps.
+    """
+    runs: list[list[BackupRange]] = []
+    for each in ranges:
+        is_next = runs and gaps.has(KeyRange(runs[-1][-1].end_key, each.start_key))
+        if not is_next or sizes.between(runs[-1][0].data_start_key, each.data_end_key):
+            runs.append([])
+        runs[-1].append(each)
+    for run in runs:
+        if len(run) < _MIN_RANGES_IN_FILE:
+            yield from run
+        else:
+            members = (member for each in run for member in members_of(each))
+            yield from map(JoinedRange.of, batched(members, _MAX_JOINED, strict=False))
 
 
 def size_estimator(read: ReadPlan) -> Callable[[BackupRange], int]:

@@ -19,7 +19,7 @@ from hashlib import blake2b
 import msgspec
 
 from bkctl.export.formats.value_literals import NULL
-from bkctl.history.scratch import Inserter
+from bkctl.history.scratch import Inserter, run_script
 from bkctl.history.undo.analysis.table_writes import TableWrites
 from bkctl.history.undo.decide import picker
 
@@ -110,9 +110,9 @@ def weigh_evidence(writes: TableWrites, *, is_net: bool) -> None:
     if not database.execute("SELECT 1 FROM examined").fetchone():
         return
     _add_occurrences(writes)
-    database.executescript(f"{_SCORE}; {_FIND_STAYED}")
+    run_script(database, f"{_SCORE}; {_FIND_STAYED}")
     if not is_net:
-        database.executescript(_FIND_PAIRS)
+        run_script(database, _FIND_PAIRS)
 
 
 def digest(*parts: object) -> bytes:

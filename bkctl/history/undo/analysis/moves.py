@@ -27,7 +27,7 @@ reverted only together and only if nobody has written them since, in these cases
 
 from __future__ import annotations
 
-from bkctl.history.scratch import Inserter
+from bkctl.history.scratch import Inserter, run_script
 from bkctl.history.undo.analysis import evidence, lookalikes
 from bkctl.history.undo.analysis.evidence import MANY, digest
 from bkctl.history.undo.analysis.table_writes import TableWrites
@@ -214,8 +214,8 @@ def find_moves(writes: TableWrites, *, is_net: bool, has_opaque_index: bool) -> 
     # A row with a row ID gets a new one only in another partition.
     is_possible = "1" if sql.is_clustered else "substr(first.key, 1, 9) != substr(last.key, 1, 9)"
     scope = "'row ' || id" if is_net else "txn"
-    database.executescript(
-        _LINK.format(is_possible=is_possible, scope=scope, other=int(Author.OTHER))
+    run_script(
+        database, _LINK.format(is_possible=is_possible, scope=scope, other=int(Author.OTHER))
     )
     _add_cells(writes)
     database.execute(_TIE_CELLS)

@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence, Set
 
 from msgspec import Struct
 
-from bkctl.history.changes import changed_rows
 from bkctl.history.model import HasGaps, History, Version
 from bkctl.history.schemas import Definition, PhysicalTable
+from bkctl.history.undo.analysis.kept_rows import KeptRows
 from bkctl.history.undo.analysis.restored import describe_older_commits
 from bkctl.history.undo.rules.aftereffects import describe_successor
 from bkctl.history.undo.rules.constraints import Reference
@@ -100,7 +100,7 @@ def _index_hint(info: TableInfo, columns: Iterable[Name]) -> str:
 
 
 def survey(
-    history: History,
+    rows: KeptRows,
     parts: Sequence[PhysicalTable],
     request: UndoRequest,
     live: LiveTables | None,
@@ -117,14 +117,14 @@ def survey(
     `restored_ts` come from a restore. `is_read` is False if the history is known to have none of
     the requested commits for this table.
     """
-    found = Survey()
+    found, history = Survey(), rows.history
     for part in parts:
         if isinstance(history, HasGaps):
             found.obstacle = found.obstacle or history.unobserved(part.id)
         definitions: set[Definition] = set()
         is_copy = is_restored = False
         lacks_history = not request.txns and history.start_ts < part.backup_ts
-        for row in changed_rows(history, part) if is_read else ():
+        for row in rows.read(part) if is_read else ():
             value, size = row.before, 0
             for version in row.versions:
                 if version.is_lock:

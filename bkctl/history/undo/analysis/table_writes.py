@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -13,10 +14,11 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import compose
 from bkctl.errors import CorruptionError
-from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS, changed_rows
-from bkctl.history.model import History, Version
+from bkctl.history.changes import BATCH_BYTES, BATCH_ROWS
+from bkctl.history.model import Version
 from bkctl.history.schemas import PhysicalTable
 from bkctl.history.scratch import Inserter
+from bkctl.history.undo.analysis.kept_rows import KeptRows
 from bkctl.history.undo.analysis.narrow_updates import NarrowUpdates
 from bkctl.history.undo.decide import Author, Row, Write
 from bkctl.history.undo.rules.row_ids import rows_by_original_id
@@ -52,6 +54,7 @@ _TABLES = (
 )
 # This many recent commits indicate a running application, and not a few manual corrections.
 _BUSY_TRANSACTIONS, _BUSY_TIME = 10, compose(60_000)
+_KEPT_BYTES = 64 << 10
 _TENANT = """coalesce((
     SELECT identity FROM tenants WHERE tenants.key = w.key AND tenants.ts {} w.ts
     ORDER BY tenants.ts DESC LIMIT 1
@@ -107,7 +110,8 @@ class TableWrites:
 
     def __init__(self, database: sqlite3.Connection, sql: TableStatements) -> None:
         self.database, self.sql = database, sql
-        self._last_id, self._is_decoded = 0, False
+        self._last_id, self._size, self._is_decoded = 0, 0, False
+        self._rows: dict[tuple[bytes, bytes], Row] = {}
         self.has_undo = False
         """Whether an earlier undo has restored the original values of any key."""
         self.has_moves = False
@@ -119,7 +123,7 @@ class TableWrites:
 
     def read(
         self,
-        history: History,
+        rows: KeptRows,
         part: PhysicalTable,
         author_of: Callable[[Version], Author],
         skipped: KeySet = NO_KEYS,
@@ -129,11 +133,11 @@ class TableWrites:
         The rows with the keys `skipped` are left out.
         """
         usable = (each for each in part.definitions if not part.describe_exchange(each))
-        since = 0 if history.is_net else next(usable).since
+        since = 0 if rows.history.is_net else next(usable).since
         writes = Inserter(self.database, "writes")
-        read = rows_by_original_id if self.sql.has_substitutes else changed_rows
+        read = partial(rows_by_original_id, rows.history) if self.sql.has_substitutes else rows.read
         selected, other, undo = Author
-        for row in read(history, part):
+        for row in read(part):
             if skipped.ranges and row.key in skipped:
                 continue
             value, doubt, author, is_written = row.before, row.doubt, other, False
@@ -152,6 +156,7 @@ class TableWrites:
                     is_written, is_vacant = True, before is None and value is None
                     self._last_id += 1
                     size = len(before or b"") + len(value or b"")
+                    self._size += size
                     writes.add((*common, 0, int(is_vacant), before, value, doubt), size)
                 if author is selected and not original:
                     original.append(before)
@@ -299,15 +304,15 @@ class TableWrites:
         return found
 
     def _decode(self, batch: Sequence[Sequence[Any]]) -> Iterator[tuple[Row | None, Row | None]]:
-        """Return the old and the new row of each record. A repeated image is decoded once."""
-        images: list[tuple[bytes, bytes]] = []
-        places, last = [], None
-        for each in batch:
-            for image in (each[0], each[1]), (each[2], each[3]):
-                if image[1] and image != last:
-                    images.append(last := image)
-                places.append(len(images) if image[1] else 0)
-        rows = map([None, *(self.sql.decode(images) if images else ())].__getitem__, places)
+        """Return the old and the new row of each record.
+
+        A repeated image is decoded once per batch, or once in all if the table has few writes.
+        """
+        images = [image for each in batch for image in ((each[0], each[1]), (each[2], each[3]))]
+        known = self._rows if self._size <= _KEPT_BYTES else {}
+        if new := [each for each in dict.fromkeys(images) if each[1] and each not in known]:
+            known.update(zip(new, self.sql.decode(new), strict=True))
+        rows = map(known.get, images)
         return zip(rows, rows, strict=True)
 
     def _follow_moves(self) -> bool:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from bkctl.history.model import History, KeyHistory, Version
 from bkctl.history.schemas import PhysicalTable
+from bkctl.history.undo.analysis.kept_rows import KeptRows
 from bkctl.tidb.tablecodec import RECORD_SIZE, TablePart
 
 _SIGN_BIT = 1 << 63
@@ -31,11 +32,13 @@ def substitute(row_id: int) -> int:
     return row_id - _SIGN_BIT
 
 
-def has_substitutes(history: History, table: PhysicalTable) -> bool:
+def has_substitutes(rows: KeptRows, table: PhysicalTable) -> bool:
     """Return whether an earlier undo re-inserted a row of `table` under a replacement row ID."""
     if table.definitions[-1].model.is_clustered:
         return False
-    return next(_substituted(history, table), None) is not None
+    if (kept := rows.kept(table)) is not None:
+        return any(each.key[RECORD_SIZE:] < _FIRST_POSITIVE for each in kept)
+    return next(_substituted(rows.history, table), None) is not None
 
 
 def rows_by_original_id(history: History, table: PhysicalTable) -> Iterator[KeyHistory]:
