@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.errors import StorageError, UsageError
-from bkctl.process.workers.pool import JobLost, WorkerPool
+from bkctl.process.workers.pool import Emitted, JobLost, WorkerPool
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
@@ -32,6 +32,8 @@ from tests.support.handmade_backups import MadeBackup
 from tests.support.oracles import read_oracle, require_shared
 from tests.support.soak import some
 from tests.support.take_backup import Quiet, backup, files_of, regions_from, whole
+from tests.tidb.made import MadeTidb
+from tests.tidb.stores import START_TS
 
 
 def verify(
@@ -324,3 +326,25 @@ def test_a_job_that_loses_two_workers_is_an_error(repository, one_process, monke
     found = verify(repository)
     assert (found.status, found.damages) == ("failed", ())
     assert "the worker process died: gone" in found.errors[0].message
+
+
+@pytest.mark.usefixtures("one_process")
+def test_small_files_share_jobs_and_messages_but_not_results(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with TikvStore(tmp_path / "store") as store, store.batched():
+        tidb = MadeTidb(store, START_TS)
+        for table_id in range(200, 360):
+            tidb.insert(table_id, 1, b"row")
+    backup(tmp_path / "store", tmp_path / "backups", name="b", end_ts=tidb.mark())
+    files = files_of(tmp_path / "backups", "b")
+    damaged = tmp_path / "backups" / "b" / files[77].name
+    damaged.write_bytes(bytes(files[77].size))
+    events, wait, seen = list[object](), WorkerPool.wait, list[str]()
+    monkeypatch.setattr("bkctl.verify.jobs.worker._REPORT_SECONDS", 1e6)
+    monkeypatch.setattr(WorkerPool, "wait", lambda *a: events.extend(new := wait(*a)) or new)
+    found = verify(tmp_path / "backups", listener=Quiet(seen.append))
+    assert {each.file for each in found.damages} == {damaged.name}
+    ranges = len({each.keys for each in files})
+    assert (seen.count("range_done"), seen.count("range_failed")) == (ranges - 1, 1)
+    assert 0 < sum(isinstance(each, Emitted) for each in events) <= ranges // 8

@@ -12,10 +12,13 @@ memcomparable group is eight raw bytes and a marker, and the last group is padde
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import reduce
+from operator import add, xor
 
 import numpy as np
 
-from bkctl.codec.crc64 import xored_crcs, xored_crcs_of_one_length
+from bkctl.codec.crc64 import crc64, xored_crcs, xored_crcs_of_one_length
 from bkctl.codec.memcomparable import decode
 from bkctl.codec.strings import I64, U8, U64, ByteStrings, Mask, transposed
 from bkctl.errors import CorruptionError
@@ -30,6 +33,8 @@ _PADDING[_FULL - _WORD : _FULL] = [(1 << 64) - (1 << 8 * used) for used in range
 _MAX_PADDED_BYTES = 8 << 20
 # The shortcut for values of one length needs a buffer of that length.
 _MAX_ALIKE_VALUE = 32 << 10
+# Up to this many records are faster to count one by one.
+_FEW = 64
 
 
 def raw_key_lengths(encoded_keys: ByteStrings) -> I64:
@@ -75,6 +80,13 @@ class Accounting:
 
         Raise CorruptionError for a malformed key.
         """
+        if len(values) <= _FEW:
+            with suppress(CorruptionError):  # The code below names a malformed key.
+                pairs = list(map(add, map(decode, encoded_keys.tolist()), values.tolist()))
+                self.total_kvs += len(pairs)
+                self.total_bytes += sum(map(len, pairs))
+                self.crc64xor = reduce(xor, map(crc64, pairs), self.crc64xor)
+                return
         for keys, own in _group_by_key_length(encoded_keys, values):
             if keys.width and self._add_alike(keys, own):
                 continue

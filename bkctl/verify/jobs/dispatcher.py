@@ -26,14 +26,16 @@ from bkctl.verify.jobs.messages import (
     StoreReadJob,
     VerifyJob,
 )
-from bkctl.verify.jobs.worker import Checks, run_checks, run_verify_job
+from bkctl.verify.jobs.worker import Checks, run_verify_job
 
 if TYPE_CHECKING:
     from bkctl.remote.topology.backup_hosts import BackupHosts
     from bkctl.storage.url import StorageSpec
 
-_MOST_JOINED, _JOBS_PER_WORKER = 64, 8
+_MOST_JOINED, _MOST_JOINED_BYTES, _JOBS_PER_WORKER = 64, 8 << 20, 8
 _MOST_NAMED = 8
+
+_Sent = VerifyJob | Checks | StoreJob
 
 
 class VerifyWorkers:
@@ -62,7 +64,9 @@ class VerifyWorkers:
         if hosts is None or not jobs:
             return self._run_here(run, jobs)
         size = hosts.staff(len(jobs))
-        return run.run(hosts, size, list(_for_hosts(jobs, size)))
+        return run.run(
+            hosts, size, [StoreJob(0, "", run_verify_job, e) for e in _joined(jobs, size)]
+        )
 
     def run_on_stores(
         self,
@@ -92,7 +96,7 @@ class VerifyWorkers:
         if not jobs:
             return []
         self.pool.adjust_with(max(1, min(self.jobs, len(jobs))))
-        return run.run(self.pool, self.pool.size, jobs)
+        return run.run(self.pool, self.pool.size, list(_joined(jobs, self.jobs)))
 
 
 def has_plain_keys_in(meta: BackupMeta) -> bool:
@@ -133,7 +137,7 @@ class _VerifyRun:
         self._is_raw, self._listener, self._reads = is_raw, listener, reads
         self._results: dict[int, JobResult] = {}
 
-    def run(self, pool: Runner, size: int, sent: Sequence[VerifyJob | StoreJob]) -> list[JobResult]:
+    def run(self, pool: Runner, size: int, sent: Sequence[_Sent]) -> list[JobResult]:
         """Run the jobs on a pool of `size` workers, and return their results by job number.
 
         Raise WorkerDiedError if no worker process can be started.
@@ -157,14 +161,14 @@ class _VerifyRun:
             for job in (each for each in jobs if each.number not in self._results):
                 self._end(worker, job, self._lost(job, reason))
             return
-        position, message = event.event if len(jobs) > 1 else (0, event.event)
-        job = jobs[position]
-        if isinstance(message, JobStarted):
-            self._listener.range_started(worker, as_range(job, self._is_raw))
-        elif isinstance(message, JobAdvanced):
-            self._listener.advanced(worker, message.kvs, message.plain_bytes)
-        elif isinstance(message, JobResult) and job.number not in self._results:
-            self._end(worker, job, message)
+        for position, message in event.event:
+            job = jobs[position]
+            if isinstance(message, JobStarted):
+                self._listener.range_started(worker, as_range(job, self._is_raw))
+            elif isinstance(message, JobAdvanced):
+                self._listener.advanced(worker, message.kvs, message.plain_bytes)
+            elif isinstance(message, JobResult) and job.number not in self._results:
+                self._end(worker, job, message)
 
     def _end(self, worker: int, job: VerifyJob, result: JobResult) -> None:
         self._results[job.number] = result
@@ -217,19 +221,23 @@ def as_range(job: VerifyJob, is_raw: bool) -> BackupRange:
     return BackupRange(region, start_key, end_key, is_raw)
 
 
-def _for_hosts(jobs: Sequence[VerifyJob], workers: int) -> Iterator[StoreJob]:
-    """Join the checks of many files, because each job for a host costs milliseconds here."""
+def _joined(jobs: Sequence[VerifyJob], workers: int) -> Iterator[VerifyJob | Checks]:
+    """Join the checks of small files, because sending a job costs more than checking one."""
     step = max(1, min(_MOST_JOINED, len(jobs) // (_JOBS_PER_WORKER * max(1, workers))))
-    for first in range(0, len(jobs), step):
-        some = jobs[first : first + step]
-        checks = [each for each in some if isinstance(each, CheckJob)]
-        if len(checks) == len(some) > 1:
-            yield StoreJob(0, "", run_checks, Checks(checks[0].storage, checks))
+    small: list[CheckJob] = []
+    for job in jobs:
+        if (
+            isinstance(job, CheckJob)
+            and sum(e.size for e in job.files) * step <= _MOST_JOINED_BYTES
+        ):
+            small.append(job)
         else:
-            yield from (StoreJob(0, "", run_verify_job, each) for each in some)
+            yield job
+    for first in range(0, len(small), step):
+        yield Checks(small[0].storage, small[first : first + step])
 
 
-def _unwrap(sent: VerifyJob | StoreJob) -> Sequence[VerifyJob]:
+def _unwrap(sent: _Sent) -> Sequence[VerifyJob]:
     job = sent.job if isinstance(sent, StoreJob) else sent
     return job.jobs if isinstance(job, Checks) else [job]
 

@@ -104,24 +104,39 @@ class _Meter:
 
 
 class Checks(Struct, frozen=True):
-    """Several jobs for one host. `storage` is adapted to that host, and replaces theirs."""
+    """Several jobs for one worker. `storage` is adapted to its host, and replaces theirs."""
 
     storage: StorageSpec
     jobs: Sequence[CheckJob]
 
 
-def run_checks(checks: Checks, emit: Callable[[Any], None], cancelled: Callable[[], bool]) -> None:
-    """Run the jobs in turn, and emit each of their messages with the job's position."""
-    for position, job in enumerate(checks.jobs):
-        numbered = partial(lambda *pair: emit(pair), position)
-        run_verify_job(replace(job, storage=checks.storage), numbered, cancelled)
+def run_verify_job(
+    sent: VerifyJob | Checks, emit: Callable[[Any], None], cancelled: Callable[[], bool]
+) -> None:
+    """Verify key ranges of a backup, or compare one with a store, in a worker process.
 
-
-def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
-    """Verify one key range of a backup, or compare it with a store, in a worker process.
-
-    `emit` receives progress events and then, unless the work is cancelled, one JobResult.
+    `emit` receives lists of events, each with its job's position, because a message costs as much
+    as a small file. A job has progress events and then, unless it is cancelled, one JobResult.
     """
+    events: list[tuple[int, VerifyEvent]] = []
+    sent_at = -_REPORT_SECONDS
+
+    def report(position: int, event: VerifyEvent) -> None:
+        nonlocal sent_at
+        events.append((position, event))
+        if (now := time.monotonic()) - sent_at >= _REPORT_SECONDS:
+            emit(events.copy())
+            events.clear()
+            sent_at = now
+
+    jobs = sent.jobs if isinstance(sent, Checks) else [sent]
+    for position, job in enumerate(jobs):
+        _run(replace(job, storage=sent.storage), partial(report, position), cancelled)
+    emit(events)
+    gc.collect(0)
+
+
+def _run(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) -> None:
     # Reference counting frees everything that the hot loop allocates, so cyclic GC only costs time.
     gc.disable()
     emit(JobStarted())
@@ -144,7 +159,6 @@ def run_verify_job(job: VerifyJob, emit: Emit, cancelled: Callable[[], bool]) ->
     except (OSError, MemoryError) as e:
         result = JobResult(error=describe_failure(e))
     emit(result)
-    gc.collect(0)
 
 
 def _check(job: CheckJob, meter: _Meter) -> JobResult:

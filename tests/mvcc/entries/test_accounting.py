@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from collections.abc import Iterator
 from functools import reduce
 from operator import add, xor
 from random import Random
@@ -20,6 +21,14 @@ from bkctl.mvcc.entries.accounting import Accounting
 from tests.support.plain_readers import count_record
 
 CHECK = 0x995DC9BBDF1939FA
+
+
+@pytest.fixture(scope="module", autouse=True, params=[0, 64], ids=["vectorized", "singly"])
+def _few(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Count small batches in both ways."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("bkctl.mvcc.entries.accounting._FEW", request.param)
+        yield
 
 
 def plain_crc64(data: bytes) -> int:
