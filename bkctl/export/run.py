@@ -241,7 +241,7 @@ class _ExportRun:
     ) -> tuple[RunResult, list[BackupFile]]:
         contents, request = self._contents, self._request
         finished = self._destination.keep_finished(
-            contents.source.ranges, contents.source.scope.has_plain_keys, wide
+            contents.resumable, contents.source.scope.has_plain_keys, wide
         )
         files = [file for record in finished for file in record.files]
         tables = [

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,12 +17,13 @@ from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_PREFIX, TS_SIZE
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.regions.spans import Span, subtract_spans
+from bkctl.regions.spans import Span, span_of, subtract_spans
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.catalog.file_stats import file_column_family
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs
+from bkctl.source.dispatch.coalesce_ranges import join
 from bkctl.source.dispatch.dispatcher import BackupRun, RangeQueue
 from bkctl.source.dispatch.split_ranges import MIN_PIECE_SIZE, Sizes, balance
 from bkctl.source.model.scope import Scope
@@ -53,6 +56,8 @@ class PlannedChain(Struct, frozen=True, dict=True):
       this many bytes. With one job, the ranges are read as they are.
     - `backups`: the chain's metadata, with which other hosts' access to it is checked.
     - `repairs`: what replaces its damaged files, if it was examined for them.
+    - `joins`: small ranges share one scan and one checkpoint, whose bounds include the keys between
+      them. A checkpoint is then valid only for the same `ranges`.
     """
 
     ref: ChainRef
@@ -69,6 +74,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
     work_dir: Path | None = None
     backups: Sequence[LoadedBackup] = ()
     repairs: Repairs | None = None
+    joins: bool = False
 
     @property
     def has_local_copies(self) -> bool:
@@ -80,8 +86,15 @@ class PlannedChain(Struct, frozen=True, dict=True):
         return self._sizes.of(brange)
 
     def scan(self, output: ScanOutput, finished: Iterable[Span], context: RunContext) -> RunResult:
-        left = subtract_spans(self.ranges, finished)
-        ranges = balance(left, self._live_files, self.jobs, self.piece_size)
+        done = sorted(finished)
+        left = subtract_spans(self.ranges, done)
+        ranges = pieces = balance(left, self._live_files, self.jobs, self.piece_size)
+        if self.joins:
+            # Checkpoints must not overlap, so ranges are not joined across a finished one.
+            runs = (
+                list(run) for _, run in groupby(pieces, lambda e: bisect_left(done, span_of(e)))
+            )
+            ranges = [e for run in runs for e in join(run, self._sizes, self.jobs, spans_gaps=True)]
         executor, listener = context.workers, context.listener
         with output.staging(self.work_dir) as staging:
             task = replace(
@@ -90,7 +103,7 @@ class PlannedChain(Struct, frozen=True, dict=True):
                 start_ts=0,
                 staging_cipher=output.staging_cipher(self.ref.storage.has_key),
             )
-            listener.started(len(ranges), None, executor.staff(len(ranges)))
+            listener.started(len(pieces), None, executor.staff(len(ranges)))
             try:
                 return BackupRun(
                     executor,

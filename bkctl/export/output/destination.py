@@ -37,6 +37,7 @@ _SETTING_LABELS = {
     "backups": "the backups",
     "cluster_id": "the cluster",
     "end_ts": "--at",
+    "keys": "the checksum of the selected key ranges",
     "lost_keys": "the checksum of the lost key ranges",
     "rows_by_id": "the export of rows by table ID set to",
     "sha256": "backupmeta of SHA-256",
@@ -125,7 +126,7 @@ class Destination:
         """Raise the UsageError of `taken`, except for the settings that depend on a log's rows."""
         if self.is_started(resumes=resumes):
             saved = self.saved_settings()
-            unknown = {name: saved.get(name) for name in ("sha256", "lost_keys", "rows_by_id")}
+            unknown = {e: saved.get(e) for e in ("sha256", "keys", "lost_keys", "rows_by_id")}
             self._check_same({**settings, **unknown})
 
     def _check_same(self, settings: Mapping[str, object]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from bkctl.export.sources.schema_choice import choose_schemas, describe_damaged_
 from bkctl.export.sources.source import Contents, tables_to_export
 from bkctl.export.sources.zone_samples import sample_zones
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
+from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.chain_damage import chain_damage
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader
@@ -101,6 +102,7 @@ class ChainContents(Contents):
             jobs=request.jobs,
             piece_size=PIECE_SIZE,
             work_dir=request.work_dir,
+            joins=True,
         )
         self.notes += [] if salvage is None else salvage.warnings
         names = TablesByKey({id_: table.full_name for id_, table in self.tables.by_id.items()})
@@ -117,10 +119,15 @@ class ChainContents(Contents):
             "end_ts": reader.end_ts,
             "sha256": reader.sha256,
         }
+        # A resumed export must not keep files that were written with other keys missing.
         if source.lost:
-            # A resumed export must not keep files that were written with other keys missing.
-            bounds = [(each.keys.start_key, each.keys.end_key) for each in source.lost]
-            self.settings["lost_keys"] = hashlib.sha256(repr(bounds).encode()).hexdigest()
+            self.settings["lost_keys"] = _digest(each.keys for each in source.lost)
+        self.settings["keys"] = _digest(each.raw_keys for each in source.ranges)
+
+    @property
+    def resumable(self) -> Sequence[BackupRange]:
+        ranges = self.source.ranges  # A checkpoint includes the keys between its joined ranges.
+        return ranges and [replace(ranges[0], end_key=ranges[-1].end_key)]
 
     def sample_zones(self, is_cancelled: Callable[[], bool]) -> dict[str, list[str]]:
         return sample_zones(self._reader, self.tables.tables, self.notes.append, is_cancelled)
@@ -151,6 +158,10 @@ def chain_contents(
             else contextlib.nullcontext()
         ) as salvage:
             yield ChainContents(backup.storage, reader, request, backup.gate, salvage)
+
+
+def _digest(ranges: Iterable[KeyRange]) -> str:
+    return hashlib.sha256(repr([(e.start_key, e.end_key) for e in ranges]).encode()).hexdigest()
 
 
 def _without_tables(schemas: Schemas, excluded: KeySet) -> Schemas:

@@ -12,6 +12,7 @@ from bkctl.export.model.request import ExportRequest
 from bkctl.export.model.schemas import Schemas
 from bkctl.export.model.tables import ExportedTables, chosen_tables, databases_of, pairs_as_table
 from bkctl.keys import NO_KEYS, KeySet
+from bkctl.regions.plan import BackupRange
 from bkctl.regions.spans import Span
 from bkctl.source.interface import PlannedSource
 from bkctl.source.model.context import RunContext
@@ -56,6 +57,11 @@ class Contents:
         """A notice for each selected table that was still being loaded."""
         ids = {each.model.id for each in self.tables.tables if each.unfinished}
         return [notice for e in self.schemas.tables if e.id in ids and (notice := e.unfinished)]
+
+    @property
+    def resumable(self) -> Sequence[BackupRange]:
+        """The key ranges within which the checkpoints of an interrupted export are valid."""
+        return self.source.ranges
 
     def _check_gaps(self, gaps: Iterable[Notice], request: ExportRequest) -> None:
         """Keep the `gaps`, or raise their refusal. A preview of the source must not record them."""

@@ -9,6 +9,7 @@ import contextlib
 import ctypes
 import mmap
 from collections.abc import Iterator
+from functools import cache
 
 from bkctl.process.shortage import is_memory_limited
 
@@ -57,6 +58,7 @@ def reusing_large_blocks() -> Iterator[None]:
         library.malloc_trim(ctypes.c_size_t(0))
 
 
+@cache
 def limit_growth() -> None:
     """Stop heap growth by making glibc use mmap for large allocations that do not fit the heap.
 

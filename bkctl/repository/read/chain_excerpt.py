@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, DamagedBackupError
-from bkctl.keys import KeyRange, KeySet
+from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.listing import RootBackupDir
@@ -62,11 +62,15 @@ class ExcerptLayer(Struct, frozen=True):
 
 
 class ChainExcerpt(Struct, frozen=True):
-    """The files that have the raw user keys `keys` in a chain's backups, oldest backup first."""
+    """The files that have the raw user keys `keys` in a chain's backups, oldest backup first.
+
+    The keys `gaps` must be skipped, because their versions can be in other files.
+    """
 
     keys: KeyRange
     layers: tuple[ExcerptLayer, ...]
     cipher: Cipher | None
+    gaps: KeySet = NO_KEYS
 
     @property
     def file_sizes(self) -> dict[tuple[str, str], int]:
@@ -80,7 +84,7 @@ class ChainExcerpt(Struct, frozen=True):
         file is corrupt.
         """
         layers = [
-            (layer.open(storage, self.cipher, reads_all=reads_all), layer.usable)
+            (layer.open(storage, self.cipher, reads_all=reads_all), layer.usable - self.gaps)
             for layer in self.layers
         ]
         with reporting_damage():
@@ -113,11 +117,12 @@ class Excerpts:
             for each, encoding in zip(backups, encodings, strict=True)
         ]
 
-    def of(self, keys: KeyRange) -> ChainExcerpt:
-        """Return the SST files of each backup that overlap the raw user key range `keys`."""
-        layers = []
+    def of(self, keys: KeyRange, gaps: KeySet = NO_KEYS) -> ChainExcerpt:
+        """Return each backup's SST files that overlap the raw user keys `keys` outside `gaps`."""
+        layers, wanted = [], (KeySet((keys,)) - gaps).ranges
         for number, (encoding, contents) in enumerate(self._contents):
-            files = tuple(contents.files_in(keys.start_key, keys.end_key))
+            found = (contents.files_in(each.start_key, each.end_key) for each in wanted)
+            files = tuple({file.name: file for some in found for file in some}.values())
             if files and (usable := self._chain.coverage.usable[number].within(keys)):
                 folder = self._chain.backups[number].backup_dir
                 copies = folder.replacements if isinstance(folder, RepairedDir) else {}
@@ -126,4 +131,4 @@ class Excerpts:
                 layers.append(
                     ExcerptLayer(number, folder.name, is_at_root, encoding, files, usable, own)
                 )
-        return ChainExcerpt(keys, tuple(layers), self._cipher)
+        return ChainExcerpt(keys, tuple(layers), self._cipher, gaps)

@@ -22,13 +22,15 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
 from msgspec import Struct
 
-from bkctl.codec.strings import ByteStrings
+from bkctl.codec.strings import I64, ByteStrings
 from bkctl.errors import CorruptionError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_data_key
 from bkctl.regions.plan import to_data_bounds
+from bkctl.regions.spans import keys_span
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader, stored_end, stored_extent
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
@@ -96,6 +98,7 @@ class ChainRecords:
         self._tables = _ChainTables(family, self._stored, seeks=seeks)
         self._excerpts: Sequence[ChainExcerpt] = ()
         self._levels: list[list[_BackupLevel]] = []
+        self._gap_bounds: list[bytes] = []
 
     def select(self, excerpts: Sequence[ChainExcerpt]) -> None:
         """Set the key ranges, each with its SST files, that the following scans may read.
@@ -116,7 +119,8 @@ class ChainRecords:
             return _BackupLevel(sorted(files, key=_FIRST_KEY), layer.usable)
 
         self._levels = [[level(own, each.cipher) for own in each.layers] for each in excerpts]
-        self._excerpts = excerpts
+        gaps = (keys_span(gap, self._is_plain) for each in excerpts for gap in each.gaps.ranges)
+        self._excerpts, self._gap_bounds = excerpts, [bound for gap in gaps for bound in gap]
         self._stored.select(entries)
 
     def close(self) -> None:
@@ -130,7 +134,9 @@ class ChainRecords:
         `reused_codec` names a compression codec, the scan also provides the compressed SST blocks,
         so that a writer with that codec can copy them.
         """
-        return ChainScan(self._tables, list(self._pieces(lower, upper)), reused_codec)
+        return ChainScan(
+            self._tables, list(self._pieces(lower, upper)), self._gap_bounds, reused_codec
+        )
 
     def check_hashes(self, lower: bytes, upper: bytes) -> None:
         """Raise CorruptionError unless the files of `[lower, upper)` have their recorded SHA-256.
@@ -182,8 +188,14 @@ class ChainRecords:
 class ChainScan:
     """Scans key ranges of a backup chain in order, merging the backups that cover each range."""
 
-    def __init__(self, tables: _ChainTables, pieces: Sequence[_Piece], reused_codec: str) -> None:
-        self._reused_codec = reused_codec
+    def __init__(
+        self,
+        tables: _ChainTables,
+        pieces: Sequence[_Piece],
+        gap_bounds: Sequence[bytes],
+        reused_codec: str,
+    ) -> None:
+        self._gap_bounds, self._reused_codec = gap_bounds, reused_codec
         self._tables, self._pieces = tables, list(reversed(pieces))
         self._scan: MergedScan | None = None
 
@@ -206,9 +218,23 @@ class ChainScan:
                     SCAN_CHUNK,
                     reused_codec=self._reused_codec,
                 )
-            if (read := self._scan.take()) is not None:
+            if (read := self._scan.take()) is None:
+                self._scan = None
+            elif (index := _outside_gaps(read[0], self._gap_bounds)) is None:
                 return read[0], read[1].strings
-            self._scan = None
+            elif len(index):
+                return read[0].thinned(index), read[1].strings.thinned(index)
+
+
+def _outside_gaps(keys: ByteStrings, bounds: Sequence[bytes]) -> I64 | None:
+    """Return the positions of the sorted `keys` that are in no gap, or None if that is all of them.
+
+    `bounds` are the start and the end of each gap, in order.
+    """
+    first, stop = (bisect_right(bounds, keys[each]) for each in (0, len(keys) - 1))
+    cuts = [bisect_left(range(len(keys)), e, key=keys.__getitem__) for e in bounds[first:stop]]
+    is_in_gap = np.repeat(np.arange(first, stop + 1) % 2 == 1, np.diff([0, *cuts, len(keys)]))
+    return np.flatnonzero(~is_in_gap) if is_in_gap.any() else None
 
 
 class _File(LiveFile, frozen=True):

@@ -35,16 +35,19 @@ class JoinedRange(BackupRange, frozen=True, gc=False):
         return cls(**asdict(members[0]) | joined)
 
 
-def join(ranges: Sequence[BackupRange], sizes: Sizes, jobs: int) -> list[BackupRange]:
+def join(
+    ranges: Sequence[BackupRange], sizes: Sizes, jobs: int, *, spans_gaps: bool = False
+) -> list[BackupRange]:
     """Merge small adjacent key ranges, so that a backup has fewer ranges to process.
 
     Return all ranges in their original order. Ranges are merged only if there are many, and enough
-    remain to keep `jobs` workers busy. `sizes` estimates the size of a range.
+    remain to keep `jobs` workers busy. `sizes` estimates the size of a range. With `spans_gaps`,
+    the ranges need not touch, and their reader must skip the keys between them.
     """
     most = len(ranges) // max(_MIN_PIECES, jobs * _PIECES_PER_JOB)
     if most < 2:
         return list(ranges)
-    return [_joined(group) for group in _groups(ranges, sizes, most)]
+    return [_joined(group) for group in _groups(ranges, sizes, most, spans_gaps)]
 
 
 def members_of(brange: BackupRange) -> tuple[BackupRange, ...]:
@@ -65,12 +68,14 @@ def as_one(brange: BackupRange) -> BackupRange:
     return BackupRange(*(getattr(brange, name) for name in BackupRange.__struct_fields__))
 
 
-def _groups(ranges: Iterable[BackupRange], sizes: Sizes, most: int) -> Iterator[list[BackupRange]]:
+def _groups(
+    ranges: Iterable[BackupRange], sizes: Sizes, most: int, spans_gaps: bool
+) -> Iterator[list[BackupRange]]:
     group: list[BackupRange] = []
     for brange in ranges:
         if group and not (
             len(group) < most
-            and _is_next(group[-1], brange)
+            and (spans_gaps or _is_next(group[-1], brange))
             and sizes.between(group[0].data_start_key, brange.data_end_key) <= MAX_JOINED_SIZE
         ):
             yield group

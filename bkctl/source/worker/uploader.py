@@ -241,7 +241,7 @@ class Saver:
             if kept is not None:
                 self._kept.remove(kept)
                 kept.path.unlink(missing_ok=True)
-                continue
+                pending.set_result(Saved((), 0))  # or a second call would wait forever
             with suppress(BkctlError, OSError, MemoryError):  # unsaved, or left unreferenced
                 for file in heartbeat.result_of(pending).files:
                     self.storage.delete(f"{self._folder}/{file.name}")

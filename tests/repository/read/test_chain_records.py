@@ -11,7 +11,7 @@ import pytest
 
 from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.memcomparable import decode, encode
-from bkctl.keys import KeyRange
+from bkctl.keys import KeyRange, KeySet
 from bkctl.mvcc.format.keys import DATA_END, DATA_PREFIX, decode_ts
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.catalog.listing import read_catalog
@@ -80,6 +80,10 @@ def compare(storage: Storage, rng: random.Random, cipher: Cipher | None) -> None
         found = shown_as_columns(chain, start, end)
         puts = {key: ts for key, (ts, is_put) in found.items() if is_put}
         assert puts == {answer.key: answer.commit_ts for answer in reader.scan(start, end)}
+        cuts = sorted(rng.sample(KEYS, 6))
+        gaps = KeySet.of(map(KeyRange, cuts[::2], cuts[1::2])).within(KeyRange(start, end))
+        chain.select([excerpts.of(KeyRange(start, end), gaps)])
+        assert shown_as_columns(chain, start, end) == {k: found[k] for k in found if k not in gaps}
     chain.close()
 
 
