@@ -3,6 +3,7 @@
     hash bkctl:Restored   <timestamp>:<start key>:<end key>    no value
     hash bkctl:Restored   unfinished                           1, while a cluster is being loaded
     hash bkctl:Loaded     <timestamp>                          LoadedTables, JSON
+    hash bkctl:Uncached   <table ID>                           the ID, while --replace has CACHE off
 
 A backup has only the last version of each key, so a restored UPDATE looks like an INSERT. The marks
 are in the data, because stopped stores have no PD. TiDB and br ignore a hash that they do not know.
@@ -26,8 +27,8 @@ from bkctl.errors import UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.tidb.tablecodec import field_of, hash_range
 
-_RESTORED, _LOADED = b"bkctl:Restored", b"bkctl:Loaded"
-LOADED_TABLES = hash_range(_LOADED)
+_RESTORED, _LOADED, _UNCACHED = b"bkctl:Restored", b"bkctl:Loaded", b"bkctl:Uncached"
+LOADED_TABLES, UNCACHED_TABLES = hash_range(_LOADED), hash_range(_UNCACHED)
 _LAST_RAW_KEYSPACE = b"r\xff\xff\xff"
 _BOUND_BYTES = 256
 _FIELD = re.compile(rb"(\d{1,19}):((?:[0-9a-f]{2})*):((?:[0-9a-f]{2})*)")
@@ -42,6 +43,11 @@ def unfinished_mark(*, is_raw_v2: bool) -> KeyRange:
     """Return the range of the key that exists until a whole cluster's restore has loaded all."""
     key = _LAST_RAW_KEYSPACE * is_raw_v2 + hash_range(_RESTORED, b"unfinished")[0]
     return KeyRange(key, key + b"\0")
+
+
+def uncached_mark(table_id: int) -> bytes:
+    """Return the raw user key that exists while a table lacks its CACHE option for a swap."""
+    return hash_range(_UNCACHED, b"%d" % table_id)[0]
 
 
 class RestoreMark(Struct, frozen=True):

@@ -1,6 +1,7 @@
 """`restore --tidb --replace` swaps tables, and loses neither a foreign key nor a wrong table."""
 
 import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from bkctl.clients.pd import PdClient
 from bkctl.restore.tidb.objects import publish_tables
 from bkctl.restore.tidb.objects.create_tables import name_while_loading
 from bkctl.restore.tidb.replacing import old_tables, replace_tables, run_lease
+from bkctl.restore.tidb.replacing.cached_tables import read_uncached
 from bkctl.restore.tidb.replacing.old_tables import LiveTables, database_aside
 from examples.tikv_store import TikvStore
 from tests.support.console import bkctl
@@ -411,6 +413,45 @@ def test_a_killed_run_is_finished_by_the_next(site, step, again):
         assert not any(each.startswith("CREATE TABLE") for each in site.sql.statements)
 
 
+def uncached(site):
+    with PdClient(site.cluster.pd_address) as pd:
+        return read_uncached(pd)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("again", NEXT_RUNS[:2])
+def test_a_live_table_gets_back_the_cache_that_a_killed_run_has_turned_off(site, again):
+    name = "shop", "a_parent"
+    site.tidb.alter(name, cache_table_status=1)
+    before = ids(site)
+    assert site.interrupt(lambda each: each.endswith("NOCACHE"), "monday", "--replace").code == 1
+    assert sum("COMMENT =" in each for each in site.sql.statements) == len(TABLES) - 1
+    planned = site.restore("tuesday", "--replace", "--dry-run")
+    assert "has the CACHE option" in str(planned.document["tables"][0]["notes"])
+    assert not site.tidb.tables[name]["cache_table_status"]
+    assert site.interrupt(STEPS["database"], *again, "--replace").code == 1
+    assert (site.tidb.tables[name]["cache_table_status"], uncached(site)) == (1, set())
+    assert site.interrupt(STEPS["swap"], *again, "--replace").code == 1
+    assert (site.restore(*again, "--replace").code, uncached(site)) == (0, set())
+    assert_replaced(site, before)
+
+
+@pytest.mark.thorough
+def test_a_table_that_has_outgrown_the_cache_is_replaced(site):
+    def answer(statement):
+        if statement.endswith(" CACHE"):
+            raise SqlProblem(8242, "'table too large' is unsupported on cache tables.")
+        return site.tidb.answer(statement)
+
+    site.tidb.alter(("shop", "a_parent"), cache_table_status=1)
+    before = ids(site)
+    site.interrupt(lambda each: each.endswith("NOCACHE"), "monday", "--replace")
+    site.sql.answer = answer
+    done = site.restore("tuesday", "--replace")
+    assert (done.code, "table too large" in done.stderr, uncached(site)) == (0, True, set())
+    assert_replaced(site, before)
+
+
 @pytest.mark.thorough
 def test_a_swap_is_not_resumed_without_the_option(site):
     site.interrupt(STEPS["swap"], "monday", "--replace")
@@ -498,7 +539,9 @@ OBSTACLES = {
     "is a view here": lambda site: site.tidb.alter(
         ("shop", "c_parent"), view={"view_select": "SELECT 1"}
     ),
-    "would not follow": lambda site: site.cluster.placement.etcd.update(feed("shop.a_parent")),
+    "treat shop.a_parent_restoring_* and shop_dropping_*.*": lambda site: (
+        site.cluster.placement.etcd.update(feed("shop.a_parent"))
+    ),
     "treat shop_dropping_*.* and shop_replaced_*.* like": lambda site: (
         site.cluster.placement.etcd.update(feed("shop.*"))
     ),
@@ -521,6 +564,33 @@ def test_a_swap_that_would_do_harm_is_refused_before_the_load(site, words):
     refused = site.restore("monday", "--replace")
     assert (refused.code, words in refused.stderr) == (2, True), refused.stderr
     assert site.cluster.contents() == before
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("options", [("--replace",), COPY])
+def test_under_a_changefeed_the_advice_keeps_all_live_tables(site, options):
+    add_copy(site)
+    site.cluster.placement.etcd.update(feed("shop.*", sink="kafka://broker"))
+    before = ids(site)
+    message, step = site.restore("monday", *options).stderr.strip().splitlines()[-2:]
+    assert message.endswith("would not follow the RENAME TABLE")
+    for name in TABLES:
+        site.tidb._models[f"{name}_restored"] = site.tidb._models[name]
+    site.tidb._models["copy_restored"] = site.tidb._models["b_child"]
+    done = bkctl(*shlex.split(step.partition("run: bkctl ")[2]))
+    assert done.code == 0, done.stderr
+    assert ids(site).items() > {name: own for name, own in before.items() if name != "v"}.items()
+
+
+@pytest.mark.thorough
+def test_a_changefeed_with_the_advised_rules_follows(site):
+    rules, before = ["shop.a_parent"], ids(site)
+    site.cluster.placement.etcd.update(feed(*rules))
+    advised = re.search(r"treat (.*) like this table", site.restore("monday", "--replace").stderr)
+    site.cluster.placement.etcd.update(feed(*rules, *advised[1].split(" and ")))
+    assert site.restore("monday", "--replace", "--filter", "shop.a_parent").code == 0
+    assert (ids(site).keys(), site.tidb.foreign_keys()) == (before.keys(), KEYS)
+    assert ids(site)["a_parent"] != before["a_parent"]
 
 
 @pytest.mark.thorough

@@ -82,8 +82,8 @@ class SwappingTidb(LivingTidb):
         ):
             raise SqlProblem(1091, "Can't DROP; check that column/key exists")
         self.alter(names[0], fk_info=list(keys.values()) or None)
-        if statement.endswith("NOCACHE"):
-            self.alter(names[0], cache_table_status=0)
+        if statement.endswith("CACHE"):
+            self.alter(names[0], cache_table_status=int(not statement.endswith("NOCACHE")))
         elif statement.endswith("TTL_ENABLE='OFF'"):
             self.alter(names[0], ttl_info=info["ttl_info"] | {"enable": False})
 

@@ -81,12 +81,12 @@ def drop_spare_checks(sql: SqlClient, name: str, saved: Table, found: Table) -> 
             sql.rows(f"ALTER TABLE {name} DROP CHECK {quoted(each.name.text)}")
 
 
-def describe_lost_settings(old: Table, original: Table, *, is_cached: bool) -> Iterator[str]:
+def describe_lost_settings(old: Table, original: Table, *, loses_cache: bool) -> Iterator[str]:
     """Yield a note for each setting of a replaced table that the backup's table never had."""
     for what, is_lost in (
         ("TiFlash replicas", old.tiflash_replica and not original.tiflash_replica),
         ("a placement policy", old.policy and not original.policy),
-        ("the CACHE option", old.cache_table_status and not is_cached),
+        ("the CACHE option", loses_cache),
     ):
         if is_lost:
             yield f"the table that it replaces has {what}, unlike this one"

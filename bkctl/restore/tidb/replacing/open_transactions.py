@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from bkctl.clients.sql import SqlClient
 from bkctl.codec.tso import compose, format_ts
 from bkctl.errors import BkctlError
+from bkctl.restore.tidb.replacing.cached_tables import uncache
 from bkctl.restore.tidb.session import Watcher, sql_phase
 from bkctl.restore.tidb.steps.job import Job
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
@@ -53,15 +54,15 @@ def without_transactions(job: Job, tables: Mapping[TableName, Table]) -> Iterato
 
     with Watcher(name_sessions, _LONG_SECONDS):
         name_sessions()
-        for name in (name for name, table in tables.items() if table.cache_table_status):
-            job.sql.rows(
-                f"ALTER TABLE {quoted(*name)} NOCACHE"
-            )  # It can be altered in no other way.
-        for _ in range(_MOST_ROUNDS):  # Others can begin during a long wait.
+        # A live table should lose its cache as late as possible.
+        ordered = sorted(tables.items(), key=lambda each: bool(each[1].cache_table_status))
+        for number in range(_MOST_ROUNDS):  # Others can begin during a long wait.
             known = len(told)
-            for name, table in tables.items():
+            for name, table in ordered:
                 comment = string_literal(table.comment)
                 with sql_phase(f"TiDB is waiting for the open transactions on {shown_name(name)}"):
+                    if table.cache_table_status and not number:
+                        uncache(job, name, table.id)
                     job.sql.rows(f"ALTER TABLE {quoted(*name)} COMMENT = {comment}")
             if len(told) == known:
                 break

@@ -1,7 +1,7 @@
 """Replaces the cluster's tables with the restored ones (`restore --tidb --replace`).
 
 1. plan      find the old tables, and refuse a swap that would break a foreign key or a changefeed
-2. clean up  drop what dead runs have left of these tables, and finish their swaps
+2. clean up  drop what dead runs have left of these tables, and finish or undo their swaps
 3. swap      after the checks, add the foreign keys among the new tables, wait for transactions,
              rename old and new, and drop the keys by which the old tables refer to the new ones
 4. finish    drop the old tables that an earlier --replace has put there, and keep the others
@@ -38,6 +38,7 @@ from bkctl.restore.tidb.objects.references import (
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import json_digest
 from bkctl.restore.tidb.replacing import carry_over
+from bkctl.restore.tidb.replacing.cached_tables import cache_again, read_uncached, remove_mark
 from bkctl.restore.tidb.replacing.obstacles import follows_move, has_row_key, obstacle_to_key
 from bkctl.restore.tidb.replacing.old_tables import (
     LiveTables,
@@ -55,6 +56,7 @@ from bkctl.restore.tidb.steps.job import Job
 from bkctl.restore.tidb.steps.publisher import Publisher
 from bkctl.tidb.rewrite.rename_rules import TableName, renaming, shown_name
 from bkctl.tidb.schema.ddl import add_foreign_key, create_statement, quoted
+from bkctl.tidb.schema.ingest_record import TEMPORARY_SUFFIX
 from bkctl.tidb.schema.table_info import ForeignKey, Table
 from bkctl.user_data import private
 from bkctl.verdict.decision import is_doubt
@@ -81,7 +83,7 @@ class Replacer(Publisher):
         self.problems: list[str] = []
         self._kept: list[OldTable] = []
         self._live = live = LiveTables(job.pd)
-        self._replacements = read_replacements(job.pd)
+        self._replacements, self._uncached = read_replacements(job.pd), read_uncached(job.pd)
         for each in tables.unpublished:
             name = each.new_name
             is_own = tables.has(each) and tables.temporary_name(each) == name
@@ -162,10 +164,14 @@ class Replacer(Publisher):
 
         return {name: (database(name), name[1]) for name in ids}
 
-    def _refusal(self, each: ChosenTable, why: str) -> UsageError:
-        copy = renaming([each.old_name], "restored", self._live.infos)
-        refusal = UsageError(f"cannot replace {each.display_name}: {why}")
-        return refusal if each.is_copy else refusal.advising(copy)
+    def _refusal(self, each: ChosenTable, why: str, more: Sequence[ChosenTable] = ()) -> UsageError:
+        """Return the refusal of a table, with the advice to copy it and `more` tables."""
+        blocked = dict.fromkeys(one.old_name for one in (each, *more))
+        others = [one.old_name for one in self._tables.chosen if one.old_name not in blocked]
+        taken = {*self._live.infos, *map(folded, self._names)}
+        taken |= {(database, "") for database in self._live.databases}
+        copy = renaming(blocked, "restored", taken, self._request.renames, others)
+        return UsageError(f"cannot replace {each.display_name}: {why}").advising(copy)
 
     def check(self) -> None:
         """Raise UsageError if a swap would fail, or would cost a live table its foreign key."""
@@ -175,12 +181,14 @@ class Replacer(Publisher):
             old, notes = tables.replaced[each.new_name], tables.notes[each.new_name]
             if old.kind != each.table.kind:
                 why = f"it is a {old.kind} here, and a {each.table.kind} in the backup"
-                raise self._refusal(each, f"{why}. Drop it or rename it first")
+                raise self._refusal(each, f"{why}. Rename it first")
             if loader := live.infos[folded(each.new_name)].loader:
                 raise self._refusal(each, f"{loader} is loading it. Wait until that has ended")
             self._records[each.new_name].old_id = old.id
             original = each.original or each.table
-            notes += carry_over.describe_lost_settings(old, original, is_cached=each.is_cached)
+            was_cached = bool(old.cache_table_status) or old.id in self._uncached
+            loses_cache = was_cached and not each.is_cached
+            notes += carry_over.describe_lost_settings(old, original, loses_cache=loses_cache)
             if old.sequence is not None:
                 tables.published[each.new_name] = old
         for each, why in self._obstacles():
@@ -229,26 +237,32 @@ class Replacer(Publisher):
     def _feed_obstacles(self, feeds: Sequence[Changefeed]) -> Iterator[tuple[ChosenTable, str]]:
         """Yield the tables whose swap would stop a changefeed or get lost in it, and why."""
         tables, asides = self._tables, [self._asides(is_kept=each) for each in self._fates]
-        remedy = "Drop the table first, and omit --replace"
         for group in self._groups(tables.with_rows) if feeds else ():
             old = [tables.replaced[e.new_name] for e in group if e.new_name in tables.replaced]
             is_mixed = len({*map(has_row_key, (*old, *(e.table for e in group)))}) > 1
             for each, feed in product((e for e in group if e.new_name in tables.replaced), feeds):
-                name, stops = each.new_name, f"{feed.label} would not follow the RENAME TABLE"
-                if not feed.follows_rename(tables.temporary_name(each), name):
-                    yield each, f"{stops}. {remedy}"
-                elif is_mixed and any(feed.takes(one.new_name) for one in group):
+                name, temporary = each.new_name, tables.temporary_name(each)
+                rules = [
+                    f"{database_aside(name[0], '*', is_kept=is_kept)}.*"
+                    for is_kept, aside in zip(self._fates, asides, strict=True)
+                    if not follows_move(feed, name, aside[name])
+                ]
+                if not feed.follows_rename(temporary, name):
+                    rules.insert(0, TEMPORARY_SUFFIX.sub("_restoring_*", ".".join(temporary)))
+                if is_mixed and any(feed.takes(one.new_name) for one in group):
                     why = "a RENAME TABLE of tables with and without a unique key"
-                    yield each, f"{feed.label} would stop at {why}. {remedy}"
-                elif not all(follows_move(feed, name, aside[name]) for aside in asides):
-                    rules = (f"{database_aside(name[0], '*', is_kept=e)}.*" for e in self._fates)
-                    like = f"{private(' and '.join(rules))} like this table"
-                    yield each, f"{stops} into another database. Make its rules treat {like}"
+                    yield each, f"{feed.label} would stop at {why}"
+                elif rules:
+                    remedy = (
+                        f". Make its rules treat {private(' and '.join(rules))} like this table"
+                    )
+                    why = f"{feed.label} would not follow the RENAME TABLE"
+                    yield each, why + remedy * feed.is_mirror
 
     def claim(self, feeds: Sequence[Changefeed], stack: ExitStack) -> None:
         """Raise UsageError if a changefeed cannot replicate a swap, or another run is at work."""
-        for each, why in self._feed_obstacles(feeds):
-            raise self._refusal(each, why)
+        if found := [*self._feed_obstacles(feeds)]:
+            raise self._refusal(*found[0], [each for each, _ in found])
         if not self._job.is_dry_run:
             self._check_alone()
             stack.enter_context(showing_life(self._pd, self._job.progress.stamp))
@@ -267,7 +281,7 @@ class Replacer(Publisher):
                 )
 
     def clean_up(self) -> None:
-        """Drop the temporary tables of dead runs, and finish their swaps."""
+        """Drop the temporary tables of dead runs, and finish or undo their swaps."""
         tell = self._job.warn
         if abandoned := self._abandoned():
             tell(routine(f"dropping {len(abandoned):,} temporary tables of an unfinished restore"))
@@ -278,6 +292,9 @@ class Replacer(Publisher):
                 {folded(e) for one in old for e in (one.name, one.former)}, tell
             )
             self._retire(is_last=False)
+        for name in (each.new_name for each in self._waiting):
+            if (own := self._records[name].old_id) in self._uncached:
+                cache_again(self._job, name, own)
 
     def hold_back(self, feeds: Sequence[Changefeed], problems: dict[TableName, str]) -> None:
         """Add the tables that an obstacle or a failed table keeps from the swap to `problems`."""
@@ -425,7 +442,10 @@ class Replacer(Publisher):
         live, self._kept, sql = LiveTables(self._pd), [], self._sql
         chosen = {each.new_name: each for each in self._tables.chosen}
         used = {folded(e.parent) for e in live.references if not live.is_set_aside(e.child)}
+        uncached = read_uncached(self._pd)
         for old in live.old_tables(self._names):
+            if old.id in uncached:
+                remove_mark(self._job, old.id)
             name, keys = quoted(*old.name), _keys_to_live(live, old.name)
             if not is_last and (self._is_own(old) or old.former in self._tables.pending_keys):
                 awaited = self._awaited(chosen[old.former], live.definition(old.former))
