@@ -42,7 +42,15 @@ class Release:
     @cached_property
     def version(self) -> tuple[int, int, int]:
         """Return the major, minor and patch version of TiKV."""
-        text = subprocess.check_output([self.program("tikv-server"), "--version"], text=True)
+        return self._version_of("tikv-server", "--version")
+
+    @cached_property
+    def tidb_version(self) -> tuple[int, int, int]:
+        """Return the version of TiDB, which can be older than TiKV, as during an upgrade."""
+        return self._version_of("tidb-server", "-V")
+
+    def _version_of(self, name: str, option: str) -> tuple[int, int, int]:
+        text = subprocess.check_output([self.program(name), option], text=True)
         found = re.search(r"Release Version:\s*v?(\d+)\.(\d+)\.(\d+)", text)
         assert found, text
         return int(found[1]), int(found[2]), int(found[3])

@@ -23,16 +23,19 @@ _TABLES = {
     "parts": "(id INT PRIMARY KEY NONCLUSTERED, k INT, v TEXT) PARTITION BY HASH (id) PARTITIONS 2",
 }
 _METHODS = {"old": "aes256-ctr", "new": "aes128-ctr", "log": "aes192-ctr"}
+# A fixture removes the variable before a test begins.
+_KILLS = int(os.environ.get("BKCTL_KILLS", "5"))
 # The workers are forked, so they count their steps in the same file.
 _KILL = """
 import os
 from bkctl.restore.cluster.ingest import Loader
 from bkctl.storage.br_folder import BrFolder
-steps = os.open({file!r}, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND)
+open({file!r}, "wb").close()
 def step():
-    os.write(steps, b".")
-    if os.fstat(steps).st_size == {last}:
-        os.killpg(0, 9)
+    with open({file!r}, "ab", buffering=0) as steps:
+        steps.write(b".")
+        if steps.tell() == {last}:
+            os.killpg(0, 9)
 def watch(owner, name):
     usual = getattr(owner, name)
     def watched(*given, **named):
@@ -123,7 +126,7 @@ class Site:
 
 @pytest.fixture
 def source(release, tmp_path):
-    if release.version < (8, 5, 8):
+    if min(release.version, release.tidb_version) < (8, 5, 8):
         pytest.skip("earlier releases get transactions")
     settings = Settings(tikv='log-backup.max-flush-interval = "11s"')
     with Cluster(tmp_path / "source", release, settings) as cluster:
@@ -163,8 +166,7 @@ def test_a_killed_restore_is_finished_by_the_same_command(source, tmp_path):
     site, steps = Site(source, tmp_path, is_log_encrypted=False), tmp_path / "steps"
     site.back_up("base", "old")
     run_bkctl(*site.command("whole", "old"), patch=_KILL.format(file=str(steps), last=0))
-    count = int(os.environ.get("BKCTL_KILLS", "5"))
-    points = random.Random(1).sample(range(1, steps.stat().st_size + 1), count)
+    points = random.Random(1).sample(range(1, steps.stat().st_size + 1), _KILLS)
     for last in points:
         killed = _KILL.format(file=str(steps), last=last)
         run_bkctl(*site.command(f"at{last}", "old"), patch=killed, exit_code=-signal.SIGKILL)

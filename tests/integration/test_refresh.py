@@ -11,7 +11,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import count
+from itertools import count, cycle, islice, product
 from threading import Event
 
 import pytest
@@ -39,29 +39,36 @@ NOTES = """CREATE TABLE shop.notes (id INT PRIMARY KEY, customer INT, KEY (custo
 READ = """SELECT (SELECT COUNT(*) FROM shop.customers), (SELECT COUNT(*) FROM shop.orders),
     (SELECT COUNT(*) FROM shop.sales)"""
 KILLS = int(os.environ.get("BKCTL_KILLS", "8"))
-# It counts from the first table on, and most kills come while TiDB works on a statement.
+# The next run waits for the lease of a killed one.
+SHORT_LEASE = """
+from bkctl.restore.tidb.replacing import run_lease
+run_lease._SECONDS, run_lease._RENEWAL_SECONDS = 5, 1.0
+"""
+# It prints the changes of the schema, and kills the command at a moment of the one with `number`.
 KILL_AT = """
-import os, signal, threading
+import itertools, os, signal, threading
 from bkctl.restore.tidb.session import RestoreSession
-rows, left = RestoreSession.rows, [{changes}]
+rows, numbers = RestoreSession.rows, itertools.count()
 def rows_or_die(session, statement, *values):
-    left[0] -= statement.startswith(("CREATE", "ALTER", "RENAME", "DROP"))
-    if left[0] >= 0:
+    if not statement.startswith(("CREATE", "ALTER", "RENAME", "DROP")):
         return rows(session, statement, *values)
-    print("killed at", statement, flush=True)
-    threading.Timer({seconds}, os.kill, (os.getpid(), signal.SIGKILL)).start()
-    rows(session, statement, *values)
+    print("change:", repr(statement), flush=True)
+    if next(numbers) != {number}:
+        return rows(session, statement, *values)
+    if {moment!r} == "during":
+        threading.Timer({seconds}, os.kill, (os.getpid(), signal.SIGKILL)).start()
+    if {moment!r} != "before":
+        rows(session, statement, *values)
     os.kill(os.getpid(), signal.SIGKILL)
 RestoreSession.rows = rows_or_die
 """
-CHANGES_OF_A_REFRESH = 13
-KILL_AFTER_SWAP = """
+KILL_AFTER = """
 import os, signal
 from bkctl.restore.tidb.session import RestoreSession
 rows = RestoreSession.rows
 def rows_and_die(session, statement, *values):
     found = rows(session, statement, *values)
-    if statement.startswith("RENAME TABLE"):
+    if {words!r} in statement:
         os.kill(os.getpid(), signal.SIGKILL)
     return found
 RestoreSession.rows = rows_and_die
@@ -130,6 +137,10 @@ def refresh(production, target, *options):
     done = run_bkctl(*cron_line(production, target), *options, "--json")
     assert "warning" not in done.stderr
     return json.loads(done.stdout)["replace"]
+
+
+def kill(line, patch):
+    print(run_bkctl(*line, patch=SHORT_LEASE + patch, exit_code=-signal.SIGKILL).stdout)
 
 
 @contextmanager
@@ -209,7 +220,7 @@ def assert_notes_follow(cluster, customer):
     with SqlClient(SqlServer.at(cluster.tidb)) as sql:
         shown = sql.rows("SHOW CREATE TABLE shop.notes")[0][1]
         assert (shown.count("FOREIGN KEY"), "`customers` (`id`)" in shown) == (1, True), shown
-        if cluster.release.version >= (6, 6, 0):
+        if cluster.release.tidb_version >= (6, 6, 0):
             sql.rows("SET foreign_key_checks = 1")
             sql.rows("REPLACE INTO shop.notes VALUES (2, %s)", customer)
             with pytest.raises(StatementRejectedError, match="foreign key constraint fails"):
@@ -237,7 +248,7 @@ def test_staging_is_refreshed_night_after_night(production, staging):
         last = sell(production)
         back_up(production)
         line = *cron_line(production, staging), *accounts
-        run_bkctl(*line, patch=KILL_AFTER_SWAP, exit_code=-signal.SIGKILL)
+        kill(line, KILL_AFTER.format(words="RENAME TABLE"))
         assert (contents(staging), names(staging)) == (contents(production), 6)
         refresh(production, staging, *accounts, "--resume")
         assert (contents(staging), names(staging)) == (contents(production), 4)
@@ -248,15 +259,46 @@ def test_staging_is_refreshed_night_after_night(production, staging):
 def test_a_killed_refresh_is_finished_by_the_same_command(production, staging):
     customer, seeded = ready(production, staging), random.Random(1)
     expected = contents(production), schemas(staging), 4
-    points = seeded.sample(range(CHANGES_OF_A_REFRESH), CHANGES_OF_A_REFRESH)
-    for number in range(KILLS):
+    line, never = cron_line(production, staging), KILL_AT.format(number=-1, moment="", seconds=0)
+    changes = run_bkctl(*line, patch=never).stdout.count("change:")
+    points = [*product(range(changes), ("before", "during", "after"))]
+    assert points
+    for number, moment in islice(cycle(seeded.sample(points, len(points))), KILLS):
         with staging.sql() as sql:
             sql.run("INSERT INTO shop.customers (name) VALUES ('only here')")
-        patch = KILL_AT.format(changes=points[number % len(points)], seconds=seeded.random() / 10)
-        line = cron_line(production, staging)
-        print(run_bkctl(*line, patch=patch, exit_code=-signal.SIGKILL).stdout)
+        kill(line, KILL_AT.format(number=number, moment=moment, seconds=seeded.random() / 10))
         assert refresh(production, staging)["drop"] == ""
         assert (contents(staging), schemas(staging), names(staging)) == expected
+    assert_notes_follow(staging, customer)
+
+
+def test_a_killed_refresh_leaves_no_live_table_without_its_cache(production, staging):
+    ready(production, staging)
+    line, shown = cron_line(production, staging), "SHOW CREATE TABLE shop.orders"
+    with staging.sql() as sql:
+        sql.run("ALTER TABLE shop.orders CACHE")
+        kill(line, KILL_AFTER.format(words="NOCACHE"))
+        assert b"CACHED ON" not in sql.run(shown)[0][1]
+        kill(line, KILL_AFTER.format(words="CREATE TABLE"))
+        assert b"CACHED ON" in sql.run(shown)[0][1]
+    assert refresh(production, staging)["drop"] == ""
+    assert (contents(staging), names(staging)) == (contents(production), 4)
+
+
+def test_the_privileges_in_the_manual_are_enough(production, staging):
+    customer, usual = ready(production, staging), "CREATE, ALTER, DROP, SELECT, INSERT"
+    with staging.sql() as sql:
+        for statement in (
+            "CREATE USER dba",
+            "GRANT SUPER ON *.* TO dba",
+            f"GRANT {usual}, UPDATE, REFERENCES, CREATE VIEW ON shop.* TO dba",
+            f"GRANT {usual} ON `shop_replaced_%`.* TO dba",
+            f"GRANT {usual} ON `shop_dropping_%`.* TO dba",
+            "TRUNCATE TABLE shop.orders",  # This one is kept, and the other is dropped.
+        ):
+            sql.run(statement)
+        sql.run(refresh(production, staging, "--tidb-user", "dba")["drop"])
+    assert (contents(staging), names(staging)) == (contents(production), 4)
     assert_notes_follow(staging, customer)
 
 
