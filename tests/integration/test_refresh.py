@@ -39,11 +39,6 @@ NOTES = """CREATE TABLE shop.notes (id INT PRIMARY KEY, customer INT, KEY (custo
 READ = """SELECT (SELECT COUNT(*) FROM shop.customers), (SELECT COUNT(*) FROM shop.orders),
     (SELECT COUNT(*) FROM shop.sales)"""
 KILLS = int(os.environ.get("BKCTL_KILLS", "8"))
-# The next run waits for the lease of a killed one.
-SHORT_LEASE = """
-from bkctl.restore.tidb.replacing import run_lease
-run_lease._SECONDS, run_lease._RENEWAL_SECONDS = 5, 1.0
-"""
 # It prints the changes of the schema, and kills the command at a moment of the one with `number`.
 KILL_AT = """
 import itertools, os, signal, threading
@@ -140,7 +135,7 @@ def refresh(production, target, *options):
 
 
 def kill(line, patch):
-    print(run_bkctl(*line, patch=SHORT_LEASE + patch, exit_code=-signal.SIGKILL).stdout)
+    print(run_bkctl(*line, patch=patch, exit_code=-signal.SIGKILL).stdout)
 
 
 @contextmanager
@@ -279,7 +274,7 @@ def test_a_killed_refresh_leaves_no_live_table_without_its_cache(production, sta
         sql.run("ALTER TABLE shop.orders CACHE")
         kill(line, KILL_AFTER.format(words="NOCACHE"))
         assert b"CACHED ON" not in sql.run(shown)[0][1]
-        kill(line, KILL_AFTER.format(words="CREATE TABLE"))
+        kill(line, KILL_AFTER.format(words="COMMENT ="))
         assert b"CACHED ON" in sql.run(shown)[0][1]
     assert refresh(production, staging)["drop"] == ""
     assert (contents(staging), names(staging)) == (contents(production), 4)
@@ -291,6 +286,7 @@ def test_the_privileges_in_the_manual_are_enough(production, staging):
         for statement in (
             "CREATE USER dba",
             "GRANT SUPER ON *.* TO dba",
+            "GRANT SELECT ON mysql.tidb TO dba",
             f"GRANT {usual}, UPDATE, REFERENCES, CREATE VIEW ON shop.* TO dba",
             f"GRANT {usual} ON `shop_replaced_%`.* TO dba",
             f"GRANT {usual} ON `shop_dropping_%`.* TO dba",
