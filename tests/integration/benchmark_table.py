@@ -7,10 +7,13 @@ stderr as it comes. The table has two indexes. The parts are:
     unverified    both without their checks
     transactions  bkctl as on a release that cannot ingest safely, and Lightning's logical mode
     hosts         bkctl with --topology; its own CPU time and memory are the control machine's
-    log           as `verified`, beside a log backup task
+    log           as `verified`, beside a log backup task, and from an encrypted backup too
+
+With --tables, a database of that many small tables takes the table's place.
 """
 
 import argparse
+import os
 import sys
 import time
 from collections import defaultdict
@@ -32,13 +35,13 @@ from tests.integration.programs import Release
 from tests.integration.tools import br
 
 LIGHTNING, IN_TRANSACTIONS = "Lightning", "bkctl, in transactions"
-ON_HOSTS = "bkctl --topology"
+ON_HOSTS, ENCRYPTED = "bkctl --topology", "bkctl, encrypted"
 PARTS = {
     "verified": ("bkctl", CHECKED),
     "unverified": ("bkctl --no-verify", "br"),
     "transactions": (IN_TRANSACTIONS, LIGHTNING),
     "hosts": (ON_HOSTS,),
-    "log": ("bkctl", CHECKED),
+    "log": ("bkctl", ENCRYPTED, CHECKED),
 }
 AS_IF_UNSAFE = f"""#!{sys.executable}
 if __name__ == "__main__":
@@ -47,33 +50,49 @@ if __name__ == "__main__":
     type(INGEST_RACE).version_among = lambda *_: "8.5.7"
     program()
 """
-APPLICATION_ROWS = 10_000
+APPLICATION_ROWS, SMALL_TABLE_ROWS = 10_000, 20
 # Wall seconds, CPU seconds, the servers' part of those, and the p99, by part and tool.
 samples = defaultdict(list)
 
 
 class Restores:
-    def __init__(self, cluster, rows):
+    def __init__(self, cluster, rows, tables):
         self.cluster, self.home = cluster, cluster.home
         self.application = Benchmark(cluster, SimpleNamespace(rows=APPLICATION_ROWS, other=()))
         self.application.load()
         (self.home / "unsafe").write_text(AS_IF_UNSAFE)
         (self.home / "unsafe").chmod(0o755)
-        csv = self._write_csv(rows)
+        self.tables = [f"shop.t{number}" for number in range(tables)] or ["shop.customers"]
         with cluster.sql() as sql:
             sql.run("CREATE DATABASE shop")
-            sql.run(f"CREATE TABLE shop.customers ({COLUMNS['customers']})")
-            sql.run("IMPORT INTO shop.customers FROM %s WITH checksum_table = 'off'", str(csv))
-            sql.run("ANALYZE TABLE shop.customers")
+            if tables:
+                self._create_small_tables(sql)
+            else:
+                self._import_table(sql, rows)
         self.totals = self._totals()
         print("pairs and bytes:", self.totals, flush=True)
-        table = "table", "--db", "shop", "--table", "customers"
-        run_tool(CHECKED, cluster, ("backup", *table, "-s", self.home / "br"))
-        words = "backup", *cluster.db_options, "--storage", self.home / "bkctl"
-        run_tool(UNCONFIRMED, cluster, words)
+        run_tool(CHECKED, cluster, ("backup", "db", "--db", "shop", "-s", self.home / "br"))
+        words = "backup", *cluster.db_options, "--storage"
+        run_tool(UNCONFIRMED, cluster, (*words, self.home / "bkctl"))
+        (key := self.home / "backup.key").touch(mode=0o600)
+        key.write_text(os.urandom(32).hex())
+        self.key = "--crypter.method", "aes256-ctr", "--crypter.key-file", key
+        run_tool(UNCONFIRMED, cluster, (*words, self.home / "encrypted", *self.key))
+
+    def _import_table(self, sql, rows):
+        csv = self._write_csv(rows)
+        sql.run(f"CREATE TABLE shop.customers ({COLUMNS['customers']})")
+        sql.run("IMPORT INTO shop.customers FROM %s WITH checksum_table = 'off'", str(csv))
+        sql.run("ANALYZE TABLE shop.customers")
+
+    def _create_small_tables(self, sql):
+        for name in self.tables:
+            sql.run(f"CREATE TABLE {name} (id INT PRIMARY KEY, k INT, v TEXT, KEY (k))")
+            sql.insert(name, [(n, -n, f"row {n} of {name}") for n in range(SMALL_TABLE_ROWS)])
 
     def _write_csv(self, rows):
         (folder := self.home / "csv").mkdir()
+        (folder / "shop-schema-create.sql").write_text("CREATE DATABASE shop;")
         schema = f"CREATE TABLE customers ({COLUMNS['customers']});"
         (folder / "shop.customers-schema.sql").write_text(schema)
         with (path := folder / "shop.customers.0.csv").open("w") as file:
@@ -82,16 +101,17 @@ class Restores:
 
     def _totals(self):
         with self.cluster.sql() as sql:
-            return tuple(sql.run("ADMIN CHECKSUM TABLE shop.customers")[0][3:])
+            sums = sql.run(f"ADMIN CHECKSUM TABLE {', '.join(self.tables)}")
+        return sum(each[3] for each in sums), sum(each[4] for each in sums)
 
     def _servers(self):
         pids = (each.pid for each in self.cluster._processes.values())
         return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
 
     def measure(self, part, tool):
-        """Drop the table, and restore it. The servers' CPU time is that above their usual load."""
+        """Drop the tables, and restore them. The servers' usual load is not counted."""
         with self.cluster.sql() as sql:
-            sql.run("DROP TABLE shop.customers")
+            sql.run("DROP DATABASE shop")
         before = self._servers()
         time.sleep(5)
         usual = (self._servers() - before) / 5
@@ -114,9 +134,11 @@ class Restores:
             words += ("-enable-checkpoint=false",)
             return run_measured(tool, [cluster.release.program("tidb-lightning"), *words], home)
         if tool.startswith("br"):
-            table = "table", "--db", "shop", "--table", "customers"
-            return run_tool(tool, cluster, ("restore", *table, "-s", home / "br"))
-        words = "restore", "--storage", home / "bkctl", "--tidb", cluster.tidb, "--filter", "shop.*"
+            return run_tool(tool, cluster, ("restore", "db", "--db", "shop", "-s", home / "br"))
+        words = "restore", "--tidb", cluster.tidb, "--filter", "shop.*", "--storage"
+        if tool == ENCRYPTED:
+            return run_tool("bkctl", cluster, (*words, home / "encrypted", *self.key))
+        words += (home / "bkctl",)
         if tool == ON_HOSTS:
             with hosts_of(cluster) as (_, topology):
                 run = run_tool("bkctl", cluster, (*words, *topology))
@@ -139,6 +161,7 @@ def main():
     )
     parser.add_argument("directory", metavar="DIRECTORY", type=Path)
     parser.add_argument("--rows", type=int, default=3_000_000, help="3 million give 2 GB")
+    parser.add_argument("--tables", type=int, default=0)
     parser.add_argument("--stores", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--application", action="store_true", help="run one, and record its p99")
@@ -147,7 +170,7 @@ def main():
     settings = Settings(stores=own.stores, defaults=True, tikv=TIKV)
     with ending_with(print_table), Cluster(own.directory.resolve(), Release(), settings) as cluster:
         cluster.start()
-        restores = Restores(cluster, own.rows)
+        restores = Restores(cluster, own.rows, own.tables)
         with restores.application.application() if own.application else nullcontext():
             for part in filter(own.parts.__contains__, PARTS):
                 if part == "log":
