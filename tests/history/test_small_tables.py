@@ -36,7 +36,7 @@ def write_store(path: Path, *, has_locks: bool = False) -> tuple[object, ...]:
                 tidb.insert(id, handle, b"good %d" % id, (1,))
         start = tidb.mark()
         for id in ids:
-            tidb.insert(id, 1, b"bad", (1,))
+            tidb.insert(id, 1, b"bad", (1, 2, 3, 4))
             tidb.put(row_key(id, number(2)), None)
             tidb.put(row_key(id, number(4)), row_v2({2: b"new" * 100}))
         if has_locks:

@@ -6,7 +6,9 @@ As in the other sources, dropping or truncating a table changes its definition, 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,7 +18,7 @@ from bkctl.codec.tso import format_ts
 from bkctl.errors import UsageError
 from bkctl.history.model import History, KeyHistory, Schemas, Version
 from bkctl.history.sources.omissions import Omissions
-from bkctl.keys import ALL_KEYS, KeyRange, KeySet
+from bkctl.keys import ALL_KEYS, NO_KEYS, KeyRange, KeySet
 from bkctl.mvcc.format.keys import MAX_TS
 from bkctl.pitr.log.base import recovery_point
 from bkctl.pitr.log.schemas import base_records, has_meta_keys
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
 
 # br stores the values of a table's counters in these fields of its definition.
 _COUNTERS = frozenset({"auto_inc_id", "auto_inc_id_extra", "auto_rand_id"})
+_AHEAD_BYTES = 4 << 20
 
 _Pairs = Iterator[tuple[bytes, bytes]]
 _Differences = Iterator[tuple[bytes, bytes | None, bytes | None]]
@@ -198,6 +201,7 @@ class _NetHistory:
         self._omissions = omissions
         self._old, self._new, self._old_values = old, new, old_values
         self.start_ts, self.end_ts = old.chain.end_ts, new.chain.end_ts
+        self._ahead_keys, self._ahead = NO_KEYS, list[tuple[bytes, bytes | None]]()
         self._dropped = keys_of_ids(old.by_id.keys() - new.by_id.keys())
         # br backs up only selected tables. One that no DDL has touched since is not new.
         self._created = keys_of_ids(
@@ -298,12 +302,30 @@ class _NetHistory:
             yield from _aligned(_pairs(old, keys), _pairs(new, keys))
             return
         # Only the keys in the later incremental backups can differ.
-        few, before = new.few_versions(keys, shared), None
-        changed = new.versions_after(shared - 1, keys) if few is None else sorted(few.items())
-        for key, after in changed:
+        before = None
+        for key, after in self._later_versions(keys, shared):
             if before is None:
                 before = old.few_versions(keys) or self._old_values.cursor(keys.end_key)
             yield key, before.get(key), after
+
+    def _later_versions(self, keys: KeyRange, first: int) -> Iterable[tuple[bytes, bytes | None]]:
+        """Return the final values of `keys` in the newer chain's backups from position `first` on.
+
+        An incremental backup has many small tables in one file, which is read once for all of them.
+        """
+        new = self._new.chain
+        if not self._ahead_keys.has(keys):
+            if (few := new.few_versions(keys, first)) is not None:
+                return sorted(few.items())
+            wider = new.rest_of_files(keys, first)
+            if wider == keys or (few := new.few_versions(wider, first, _AHEAD_BYTES)) is None:
+                return new.versions_after(first - 1, keys)
+            self._ahead_keys, self._ahead = KeySet((wider,)), sorted(few.items())
+        start, stop = (
+            bisect_left(self._ahead, each, key=itemgetter(0))
+            for each in (keys.start_key, keys.end_key)
+        )
+        return self._ahead[start:stop]
 
 
 def _pairs(chain: ChainReader, keys: KeyRange) -> _Pairs:

@@ -228,11 +228,13 @@ class ChainReader:
             for batch in merge_chain(layers, keys.start_key, keys.end_key):
                 yield from ((each.key, each.value) for each in batch.versions())
 
-    def few_versions(self, keys: KeyRange, first: int = 0) -> dict[bytes, bytes | None] | None:
+    def few_versions(
+        self, keys: KeyRange, first: int = 0, most: int = _FEW_BYTES
+    ) -> dict[bytes, bytes | None] | None:
         """Return the final values of `keys` in the backups from position `first` on, if few.
 
         The chain must be transactional. A value of None stands for a delete. Return None if the
-        files are large or damaged; the other methods then report the damage that affects them.
+        files cost more than `most` bytes, or are damaged. The other methods report the damage.
         """
         found: dict[bytes, bytes | None] = {}
         cost = 0
@@ -241,8 +243,10 @@ class ChainReader:
         ):
             if not (files := list(backup.files_in(keys.start_key, keys.end_key))):
                 continue
-            cost += sum((e.size or _FEW_BYTES) + _BYTES_PER_PAIR * e.total_kvs for e in files)
-            if cost >= _FEW_BYTES:
+            cost += sum(
+                max(e.size or most, e.total_bytes, _BYTES_PER_PAIR * e.total_kvs) for e in files
+            )
+            if cost >= most:
                 return None
             reader = BackupSnapshot(layer.backup_dir, files, self.cipher, checks_sizes=True)
             try:
@@ -253,6 +257,14 @@ class ChainReader:
             except (NotFoundError, CorruptionError):
                 return None
         return found
+
+    def rest_of_files(self, keys: KeyRange, first: int) -> KeyRange:
+        """Extend `keys` to the nearest end of their files in the backups from `first` on."""
+        start, end = keys.start_key, keys.end_key
+        ends = (
+            file.end_key for each in self._contents[first:] for file in each.files_in(start, end)
+        )
+        return KeyRange(start, end and min((each for each in ends if each > end), default=end))
 
     @property
     def newest(self) -> tuple[BackupDir, BackupMeta]:
