@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 from pathlib import Path
 from unittest import mock
 
@@ -102,3 +103,25 @@ def test_a_small_file_of_another_size_gives_no_old_values(tmp_path: Path) -> Non
         pytest.raises(DamagedBackupError, match="but backupmeta records"),
     ):
         list(history.changed(row_key(5, b""), row_key(5, b"\xff")))
+
+
+def test_long_values_in_small_files_are_not_all_kept_in_memory(tmp_path: Path) -> None:
+    store, tidb = opened(tmp_path / "store")
+    with store:
+        table = tidb.create_table("test", "t")["id"]
+        for handle in range(30):
+            tidb.put(row_key(table, number(handle)), bytes(3 << 20))
+        start = tidb.mark()
+        tidb.put(row_key(table, number(1)), b"new")
+        end = tidb.mark()
+        store.set_regions([(2, b"", b"", 5)])
+    words = "backup", "--db", tmp_path / "store", "--storage", tmp_path / "repo"
+    assert bkctl(*words, "--end-ts", start).code == 0
+    assert bkctl(*words, "--start-ts", start, "--end-ts", end).code == 0
+    with backup_history(LocalStorage(tmp_path / "repo"), start, end) as history:
+        tracemalloc.start()
+        changed = [*history.changed(row_key(table, b""), row_key(table, b"\xff"))]
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+    assert len(changed) == 1
+    assert peak < 45 << 20

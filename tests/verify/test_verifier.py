@@ -328,15 +328,37 @@ def test_a_job_that_loses_two_workers_is_an_error(repository, one_process, monke
     assert "the worker process died: gone" in found.errors[0].message
 
 
-@pytest.mark.usefixtures("one_process")
-def test_small_files_share_jobs_and_messages_but_not_results(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def back_up_small_tables(tmp_path: Path) -> None:
     with TikvStore(tmp_path / "store") as store, store.batched():
         tidb = MadeTidb(store, START_TS)
         for table_id in range(200, 360):
             tidb.insert(table_id, 1, b"row")
     backup(tmp_path / "store", tmp_path / "backups", name="b", end_ts=tidb.mark())
+
+
+@pytest.mark.usefixtures("one_process")
+def test_a_file_that_kills_its_worker_costs_no_other_file_its_check(tmp_path, monkeypatch) -> None:
+    back_up_small_tables(tmp_path)
+    wait = WorkerPool.wait
+
+    def is_fatal(event) -> bool:
+        return any(each.number == 77 for each in getattr(event.job, "jobs", [event.job]))
+
+    def losing(pool, *arguments):
+        events = wait(pool, *arguments)
+        lost = [JobLost(0, each.job, "gone") for each in events if is_fatal(each)]
+        return [each for each in events if not is_fatal(each)] + lost[-1:]
+
+    monkeypatch.setattr(WorkerPool, "wait", losing)
+    found = verify(tmp_path / "backups")
+    assert (found.status, len(found.errors)) == ("failed", 1)
+
+
+@pytest.mark.usefixtures("one_process")
+def test_small_files_share_jobs_and_messages_but_not_results(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    back_up_small_tables(tmp_path)
     files = files_of(tmp_path / "backups", "b")
     damaged = tmp_path / "backups" / "b" / files[77].name
     damaged.write_bytes(bytes(files[77].size))

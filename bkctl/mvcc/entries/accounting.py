@@ -33,8 +33,9 @@ _PADDING[_FULL - _WORD : _FULL] = [(1 << 64) - (1 << 8 * used) for used in range
 _MAX_PADDED_BYTES = 8 << 20
 # The shortcut for values of one length needs a buffer of that length.
 _MAX_ALIKE_VALUE = 32 << 10
-# Up to this many records are faster to count one by one.
+# Up to this many records and bytes are faster to count one by one, which copies them.
 _FEW = 64
+_FEW_BYTES = 64 << 10
 
 
 def raw_key_lengths(encoded_keys: ByteStrings) -> I64:
@@ -80,7 +81,7 @@ class Accounting:
 
         Raise CorruptionError for a malformed key.
         """
-        if len(values) <= _FEW:
+        if len(values) <= _FEW and values.lengths.sum() <= _FEW_BYTES:
             with suppress(CorruptionError):  # The code below names a malformed key.
                 pairs = list(map(add, map(decode, encoded_keys.tolist()), values.tolist()))
                 self.total_kvs += len(pairs)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from bkctl.codec.memcomparable import encode
 from bkctl.process.events import DoneRange, Listener
 from bkctl.process.workers.job_loop import JobLoop, Runner
-from bkctl.process.workers.pool import JobDone, JobLost, PoolEvent, WorkerPool
+from bkctl.process.workers.pool import Again, JobDone, JobLost, PoolEvent, WorkerPool
 from bkctl.raft.open_store import OpenStore
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
@@ -149,7 +149,13 @@ class _VerifyRun:
         try:
             # Queue all jobs at once, so that a busy store does not hold up the other stores' jobs.
             for event in loop.run(sent):
-                self._handle(event)
+                is_lost = isinstance(event, JobLost) and event.again is not Again.NOTHING
+                if is_lost and len(shared := _unwrap(own := event.job)) > 1:
+                    # One file may kill its workers, which must not cost the others their checks.
+                    for job in (each for each in shared if each.number not in self._results):
+                        loop.submit(replace(own, job=job) if isinstance(own, StoreJob) else job)
+                else:
+                    self._handle(event)
         finally:
             self._listener.finished()
         return [self._results[number] for number in sorted(job.number for job in jobs)]

@@ -166,3 +166,13 @@ def test_a_key_that_cannot_be_decoded_is_corruption(keys: list[bytes], data: st.
     else:
         columns.add_entries(strings, ByteStrings.of([b""] * len(keys)))
         assert columns.crc64xor == singly.crc64xor
+
+
+def test_a_few_long_values_are_counted_without_a_copy():
+    keys = ByteStrings.of([encode(b"k%d" % number) for number in range(4)])
+    values = ByteStrings.of([bytes(2 << 20)] * 4)
+    tracemalloc.start()
+    Accounting().add_entries(keys, values)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 4 << 20

@@ -38,14 +38,16 @@ history.sources.write_records _MOST_RECORDS:2
 history.summary _MAX_PADDED
 history.undo.execution.apply _SORTED_GROUPS
 history.undo.execution.locks _GUARDS_AT_ONCE
+history.undo.analysis.kept_rows _MOST_BYTES
 history.undo.analysis.lookalikes _MOST_FILTER_BYTES
 history.undo.analysis.narrow_updates _CELLS_AT_ONCE:64
+history.undo.analysis.table_writes _KEPT_BYTES
 history.undo.plan _BATCH_ROWS _BATCH_BYTES
 maintain.copy.backup _CHUNK:64
 maintain.copy.plan _CHUNK:64
 maintain.merge.plan RANGE_SIZE:16384
 mvcc.check.lost_values _BATCH
-mvcc.entries.accounting _MAX_PADDED_BYTES:256 _MAX_ALIKE_VALUE
+mvcc.entries.accounting _MAX_PADDED_BYTES:256 _MAX_ALIKE_VALUE _FEW _FEW_BYTES
 mvcc.entries.entry_batch BATCH_LIMIT:4
 mvcc.entries.sst_properties _SIZE_STEP:1024 _RECORDS_STEP:16
 mvcc.scan.changed_files MAX_HELD_BYTES:4096 _MIN_DESCRIBED_BYTES _READ_BYTES:256 _SHARED_BYTES
