@@ -65,11 +65,7 @@ from bkctl.restore.cluster.verify import CLOCK_SKEW_SECONDS
 from bkctl.restore.plan import to_export
 from bkctl.restore.reset.differences import Counts, differences
 from bkctl.restore.reset.foreign_keys import OrphanWatch
-from bkctl.restore.reset.schema_match import (
-    ResetScope,
-    find_reset_scope,
-    unique_index_keys,
-)
+from bkctl.restore.reset.schema_match import ResetScope, find_reset_scope, unique_index_keys
 from bkctl.restore.reset.ttl import ExpiryWatch
 from bkctl.source.gc_hold import GcHold
 from bkctl.source.locks import OnlineCluster

@@ -24,12 +24,7 @@ from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.schema.meta_reader import SchemaReader, TableInfo, objects_in
 from bkctl.tidb.schema.table_selection import select_tables
 from bkctl.tidb.tablecodec import TablePart
-from bkctl.tidb.values.import_jobs import (
-    ONLY_JOB_TABLE,
-    find_job_table,
-    read_loaders,
-    with_loaders,
-)
+from bkctl.tidb.values.import_jobs import ONLY_JOB_TABLE, find_job_table, read_loaders, with_loaders
 from bkctl.user_data import private
 from bkctl.verdict.kinds import Flag
 

@@ -30,13 +30,7 @@ from bkctl.restore.tidb.loading.rewrite_worker import Slice, SliceTotals
 from bkctl.restore.tidb.objects.create_tables import NewTables
 from bkctl.restore.tidb.objects.next_ids import find_low_counters
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.restore.tidb.progress import (
-    Progress,
-    Slicing,
-    Stage,
-    TableProgress,
-    definition_digest,
-)
+from bkctl.restore.tidb.progress import Progress, Slicing, Stage, TableProgress, definition_digest
 from bkctl.tidb.rewrite.id_mapping import MovedPart
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
 from bkctl.tidb.schema.ddl import create_statement, quoted

@@ -54,14 +54,8 @@ from bkctl.restore.tidb.model import (
     TablesRequest,
     TablesResult,
 )
-from bkctl.restore.tidb.objects.backed_up_tables import (
-    KnownSizes,
-    TableSize,
-    physical_ids,
-)
-from bkctl.restore.tidb.objects.create_tables import (
-    has_other_tables,
-)
+from bkctl.restore.tidb.objects.backed_up_tables import KnownSizes, TableSize, physical_ids
+from bkctl.restore.tidb.objects.create_tables import has_other_tables
 from bkctl.restore.tidb.objects.next_ids import find_low_counters
 from bkctl.restore.tidb.objects.publish_tables import describe_lost_checks
 from bkctl.restore.tidb.objects.references import (
@@ -76,12 +70,7 @@ from bkctl.restore.tidb.session import sql_phase
 from bkctl.restore.tidb.settings.set_statistics import set_statistics
 from bkctl.restore.tidb.settings.settings_sql import SettingsSql
 from bkctl.restore.tidb.settings.ttl import enable_ttl, set_ttl
-from bkctl.restore.tidb.steps.check import (
-    Checked,
-    check,
-    check_definitions,
-    load_methods,
-)
+from bkctl.restore.tidb.steps.check import Checked, check, check_definitions, load_methods
 from bkctl.restore.tidb.steps.create import create, read_created
 from bkctl.restore.tidb.steps.job import Job, choose
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name

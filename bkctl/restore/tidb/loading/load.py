@@ -29,11 +29,7 @@ from bkctl.restore.cluster.request import ClusterRequest
 from bkctl.restore.into_log.record import RangeCopy
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.loading.entry_targets import TargetHasher
-from bkctl.restore.tidb.loading.rewrite_worker import (
-    Slice,
-    SliceTotals,
-    load_slices,
-)
+from bkctl.restore.tidb.loading.rewrite_worker import Slice, SliceTotals, load_slices
 from bkctl.restore.tidb.loading.verify import TableVerifier
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.store.datadir.store_ident import API_V1

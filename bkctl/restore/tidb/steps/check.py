@@ -10,10 +10,7 @@ from bkctl.errors import UsageError
 from bkctl.remote.read_place import ReadPlace
 from bkctl.restore.cluster.advice import warn_of_stopped_stores
 from bkctl.restore.cluster.checks.ingest_hazards import find_ingest_bug, find_unlisted
-from bkctl.restore.cluster.checks.preflight import (
-    check_layout,
-    warn_of_unknown_release,
-)
+from bkctl.restore.cluster.checks.preflight import check_layout, warn_of_unknown_release
 from bkctl.restore.cluster.checks.space import Space, SpaceEstimate
 from bkctl.restore.cluster.checks.subscribers import find_subscribers
 from bkctl.restore.cluster.jobs.fencing import Fence

@@ -3,20 +3,12 @@
 from __future__ import annotations
 
 from bkctl.errors import UsageError
-from bkctl.restore.tidb.objects.create_tables import (
-    read_tables,
-)
+from bkctl.restore.tidb.objects.create_tables import read_tables
 from bkctl.restore.tidb.objects.next_ids import find_low_counters
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.restore.tidb.progress import (
-    Stage,
-    definition_digest,
-)
+from bkctl.restore.tidb.progress import Stage, definition_digest
 from bkctl.restore.tidb.resume import UnloadedTable
-from bkctl.restore.tidb.steps.check import (
-    Checked,
-    check_any_remains,
-)
+from bkctl.restore.tidb.steps.check import Checked, check_any_remains
 from bkctl.restore.tidb.steps.job import Job
 from bkctl.restore.tidb.steps.take_over import Earlier
 from bkctl.tidb.rewrite.compare_created import differences, losses

@@ -14,27 +14,15 @@ from bkctl.clients.pd import PdClient, StoreInfo
 from bkctl.clients.tikv import StoreClient
 from bkctl.restore.cluster.advice import how_to_resume, selection_of
 from bkctl.restore.cluster.checkpoint import Checkpoint, CheckpointSubject, open_checkpoint
-from bkctl.restore.cluster.checks.preflight import (
-    choose_split_keys,
-)
+from bkctl.restore.cluster.checks.preflight import choose_split_keys
 from bkctl.restore.plan import RestorePlan
 from bkctl.restore.tidb.loading.log_copies import LogCopies
 from bkctl.restore.tidb.lost_rows import LostRows
-from bkctl.restore.tidb.model import (
-    TablesRequest,
-)
-from bkctl.restore.tidb.objects.backed_up_tables import (
-    BackedUpTables,
-)
-from bkctl.restore.tidb.objects.create_tables import (
-    NewTables,
-)
+from bkctl.restore.tidb.model import TablesRequest
+from bkctl.restore.tidb.objects.backed_up_tables import BackedUpTables
+from bkctl.restore.tidb.objects.create_tables import NewTables
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.restore.tidb.progress import (
-    Progress,
-    TableProgress,
-    restore_digest,
-)
+from bkctl.restore.tidb.progress import Progress, TableProgress, restore_digest
 from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.user_data import private

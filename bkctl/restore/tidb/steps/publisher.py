@@ -6,14 +6,10 @@ from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 
 from bkctl.restore.cluster.checks.subscribers import Changefeed
-from bkctl.restore.tidb.model import (
-    Replacement,
-)
+from bkctl.restore.tidb.model import Replacement
 from bkctl.restore.tidb.objects.publish_tables import publish
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.restore.tidb.progress import (
-    Stage,
-)
+from bkctl.restore.tidb.progress import Stage
 from bkctl.restore.tidb.steps.job import Job
 from bkctl.restore.tidb.taken_names import taken_names_error
 from bkctl.tidb.rewrite.rename_rules import TableName

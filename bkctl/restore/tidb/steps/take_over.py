@@ -7,16 +7,9 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from bkctl.errors import Advice, UsageError
-from bkctl.restore.tidb.objects.create_tables import (
-    folded,
-    read_tables,
-)
+from bkctl.restore.tidb.objects.create_tables import folded, read_tables
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
-from bkctl.restore.tidb.progress import (
-    Slicing,
-    Stage,
-    TableProgress,
-)
+from bkctl.restore.tidb.progress import Slicing, Stage, TableProgress
 from bkctl.restore.tidb.resume import ResumeInspector, adopt_objects
 from bkctl.restore.tidb.steps.job import Job
 from bkctl.tidb.rewrite.rename_rules import TableName, shown_name
