@@ -33,7 +33,7 @@ class ChainValues:
 
     def __init__(self, storage: Storage, chain: ChainReader) -> None:
         self._chain = chain
-        whole = [Excerpts(load_chain(storage, chain.backups), chain.cipher).of(*ALL_KEYS.ranges)]
+        whole = [Excerpts(load_chain(storage, chain.backups), chain.cipher).of(ALL_KEYS.ranges[0])]
         is_plain = has_plain_keys(chain.newest[1].is_raw_kv, chain.newest[1].api_version)
         self._writes = ChainRecords(storage, "write", is_plain=is_plain, seeks=True)
         self._values = ChainRecords(storage, "default", is_plain=is_plain, seeks=True)

@@ -111,7 +111,7 @@ class Checks(Struct, frozen=True):
 
 
 def run_verify_job(
-    sent: VerifyJob | Checks, emit: Callable[[Any], None], cancelled: Callable[[], bool]
+    job: VerifyJob | Checks, emit: Callable[[Any], None], cancelled: Callable[[], bool]
 ) -> None:
     """Verify key ranges of a backup, or compare one with a store, in a worker process.
 
@@ -129,9 +129,8 @@ def run_verify_job(
             events.clear()
             sent_at = now
 
-    jobs = sent.jobs if isinstance(sent, Checks) else [sent]
-    for position, job in enumerate(jobs):
-        _run(replace(job, storage=sent.storage), partial(report, position), cancelled)
+    for position, each in enumerate(job.jobs if isinstance(job, Checks) else [job]):
+        _run(replace(each, storage=job.storage), partial(report, position), cancelled)
     emit(events)
     gc.collect(0)
 
