@@ -17,6 +17,7 @@ import os
 import sys
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from pathlib import Path
 from statistics import median
@@ -66,7 +67,8 @@ class Restores:
         with cluster.sql() as sql:
             sql.run("CREATE DATABASE shop")
             if tables:
-                self._create_small_tables(sql)
+                with ThreadPoolExecutor(32) as threads:  # TiDB joins concurrent CREATE statements.
+                    list(threads.map(self._create_small_table, self.tables))
             else:
                 self._import_table(sql, rows)
         self.totals = self._totals()
@@ -85,8 +87,8 @@ class Restores:
         sql.run("IMPORT INTO shop.customers FROM %s WITH checksum_table = 'off'", str(csv))
         sql.run("ANALYZE TABLE shop.customers")
 
-    def _create_small_tables(self, sql):
-        for name in self.tables:
+    def _create_small_table(self, name):
+        with self.cluster.sql() as sql:
             sql.run(f"CREATE TABLE {name} (id INT PRIMARY KEY, k INT, v TEXT, KEY (k))")
             sql.insert(name, [(n, -n, f"row {n} of {name}") for n in range(SMALL_TABLE_ROWS)])
 
