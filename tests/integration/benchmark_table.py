@@ -104,7 +104,7 @@ class Restores:
     def _totals(self):
         with self.cluster.sql() as sql:
             sums = sql.run(f"ADMIN CHECKSUM TABLE {', '.join(self.tables)}")
-        return sum(each[3] for each in sums), sum(each[4] for each in sums)
+        return sum(int(each[3]) for each in sums), sum(int(each[4]) for each in sums)
 
     def _servers(self):
         pids = (each.pid for each in self.cluster._processes.values())
