@@ -32,6 +32,7 @@ export.output.files _DICTIONARY_BYTES:64 _HUGE_VALUE_BYTES:256
 export.output.row_files _BATCH_BYTES:4096
 history.output.files _FILE_BYTES:4096
 history.scratch _BUFFERED_ROWS _BUFFERED_BYTES
+history.sources.backups _AHEAD_BYTES
 history.sources.cluster _BATCH _VALUE_BYTES:256 _MOST_SKIPPED
 history.sources.history_files _CHUNK_BYTES:256
 history.sources.write_records _MOST_RECORDS:2
