@@ -7,6 +7,7 @@ with new IDs. So it tests where rows are restored, not whether the statements ar
 from __future__ import annotations
 
 import copy
+import itertools
 import json
 import re
 from collections.abc import Iterable, Sequence
@@ -26,7 +27,7 @@ class LivingTidb:
     def __init__(self, cluster: Cluster, models: Iterable[Json], collations: str = "True") -> None:
         self._cluster, self._collations = cluster, collations
         self._models = {model["name"]["O"]: model for model in models}
-        self._last_id = _FIRST_ID
+        self._ids = itertools.count(_FIRST_ID + 1)
         self._databases = {
             document["db_name"]["O"]: document["id"]
             for key, value in cluster.contents().items()
@@ -146,8 +147,7 @@ class LivingTidb:
             raise SqlProblem(8273, "a partial index needs tidb_enable_fast_table_check")
 
     def _new_id(self) -> int:
-        self._last_id += 1
-        return self._last_id
+        return next(self._ids)
 
     def _create_database(self, name: str) -> None:
         database_id = self._databases[name] = self._new_id()

@@ -15,38 +15,37 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
-from functools import lru_cache, partial
-from itertools import batched
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import batched, chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from bkctl.codec.proto.backup_pb2 import File
 from bkctl.codec.proto.log_backup_pb2 import IngestedSSTs, RewrittenTableID
+from bkctl.codec.string_assembly import concatenated
 from bkctl.mvcc.format.keys import split_versioned
 from bkctl.pitr.log.ingested import KEY_MARK
 from bkctl.process.folders import PrivateFolder, temp_file_errors
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.read.file_batches import Records, decode_pairs
+from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.ingest import Loader
-from bkctl.restore.cluster.mvcc_sst_writer import PIECE_BYTES, RecordFile, write_records
+from bkctl.restore.cluster.mvcc_sst_writer import RecordFile, write_records
 from bkctl.restore.into_log.migrations import name_restore, open_log
 from bkctl.restore.into_log.task_storage import RESTORES_FOLDER
-from bkctl.sst.read.reader import SstReader
-from bkctl.sst.read.record_batches import record_columns
 from bkctl.storage.base import NotFoundError, Storage, map_concurrently
 from bkctl.storage.scratch import TRAILER_SIZE
 from bkctl.storage.spec import StorageSpec
-from bkctl.verify.files.file import DEFAULT, WRITE
 
 if TYPE_CHECKING:
     from bkctl.codec.encryption.cipher import Cipher
 
 _LISTS_AT_A_TIME = 256
+_HELD_BYTES, _PAIR_OVERHEAD = 48 << 20, 48
 _opened = lru_cache(maxsize=1)(open_log)
 
 
@@ -57,40 +56,45 @@ class RangeCopy(Struct, frozen=True):
     stem: str
     cipher: Cipher | None
 
-    def load(self, loader: Loader, files: Sequence[RecordFile]) -> list[File]:
-        """Ingest one batch of `files`, copy its pairs into the log, and return their entries.
+    def load(self, loader: Loader, batches: Iterable[PairBatch], folder: Path) -> list[File]:
+        """Ingest the pairs, copy them into the log, and return the entries of the copies.
 
         The copies get a commit timestamp from after the ingestion, so a base backup either has the
         pairs or is older than that. In a table with compacted changes, br skips the records that
         are older than its base. Other table IDs would prevent that too, but br refuses such files
         beside a compaction. Source: `rewriteRulesFor` and `GroupOverlappedBackupFileSetsIter`.
         """
-        entries = []
-        with ExitStack() as stack:
-            # The loader deletes the files.
-            ssts = {e.family: SstReader(stack.enter_context(e.open()), e.path.name) for e in files}
-            loader.load_all(files)
-            ts = loader.stores.pd.tso()
-
-            def read(family: str, first: bytes | None = None) -> Records:
-                return record_columns(ssts[family], first)
-
-            pairs = decode_pairs(read(WRITE), b"", partial(read, DEFAULT))
-            folder = stack.enter_context(PrivateFolder("bkctl-copy-", files[0].path.parent))
-            cipher = self.cipher
-            key = f"{KEY_MARK}{cipher.check_value}" if cipher else ""
-            for copies in write_records(
-                pairs, ts, folder, 2 * PIECE_BYTES, cipher=cipher, sums=True
-            ):
-                for file in copies:
-                    # A range that is loaded again must not replace the files that its list names.
-                    entries.append(_entry(file, f"{self.stem}_{ts}{key}_{file.path.name}", ts))
-                    _opened(self.spec).save_file(entries[-1].name, file.path)
+        entries, cipher, tso = [], self.cipher, loader.stores.pd.tso
+        key = f"{KEY_MARK}{cipher.check_value}" if cipher else ""
+        for pairs in _pieces(batches):
+            for files in write_records(pairs, tso(), folder, cipher=loader.cipher):
+                loader.load_all(files)
+            ts = tso()
+            for file in chain(*write_records(pairs, ts, folder, cipher=cipher, sums=True)):
+                # A range that is loaded again must not replace the files that its list names.
+                entries.append(_entry(file, f"{self.stem}_{ts}{key}_{file.path.name}", ts))
+                _opened(self.spec).save_file(entries[-1].name, file.path)
         return entries
 
     def finish(self, entries: Sequence[File]) -> None:
         """List all files of the key range."""
         _opened(self.spec).write(self.stem, IngestedSSTs(files=entries).SerializeToString())
+
+
+def _pieces(batches: Iterable[PairBatch]) -> Iterator[list[PairBatch]]:
+    """Yield groups of `batches` that fit into memory. Each is emptied when the next is taken."""
+    piece, size = list[PairBatch](), 0
+    for batch in batches:
+        # Packed pairs do not keep the decoded blocks of the backup alive.
+        keys, values = concatenated(batch.keys), concatenated(batch.values)
+        piece.append(replace(batch, keys=keys, values=values))
+        size += batch.size + _PAIR_OVERHEAD * len(batch)
+        if size >= _HELD_BYTES:
+            yield piece
+            piece.clear()
+            size = 0
+    if piece:
+        yield piece
 
 
 def _entry(file: RecordFile, name: str, ts: int) -> File:

@@ -170,6 +170,6 @@ class RestoreSession(SqlClient):
         for job, database, table, kind, *others in self.rows("ADMIN SHOW DDL JOBS 1"):
             name, state = (str(database).lower(), str(table).lower()), str(others[7])
             # A job for a database, or for several tables, does not list their names.
-            is_unnamed = name[0] in databases and (not table or kind == "rename tables")
+            is_unnamed = name[0] in databases and (not table or kind.endswith(" tables"))
             if state not in _ENDED and "subjob" not in kind and (name in tables or is_unnamed):
                 yield f"DDL job {job} ({kind}, {state})"

@@ -95,7 +95,7 @@ repository.read.value_cursor _BATCHES_BEFORE_SEEK
 restore.cluster.changed_sums _MOST_CHANGED_BYTES:1024
 restore.cluster.mvcc_sst_writer PIECE_BYTES:4096
 restore.directory.manifest _PIECE:64
-restore.into_log.record _LISTS_AT_A_TIME
+restore.into_log.record _LISTS_AT_A_TIME _HELD_BYTES:4096
 restore.sst_check_and_build _FILES_AT_ONCE _JOB_BYTES:1024
 restore.tidb.settings.copy_statistics _STATEMENT_BYTES:64
 restore.tidb.loading.file_audit _BATCH_BYTES:256

@@ -91,14 +91,11 @@ def _write(host: HostContext, job: Slice, batches: Iterable[PairBatch]) -> None:
     loader = host.loader
     if job.is_logged:
         insert(loader.writer, job.name, batches)
-        return
-    # The commit timestamp is taken late, because a backup of the target cluster between that
-    # timestamp and the ingestion would miss the records.
-    ts, copy, entries = loader.stores.pd.tso(), job.copy, []
-    for files in write_records(batches, ts, host.folder, cipher=loader.cipher):
-        if copy is None:
+    elif job.copy is not None:
+        job.copy.finish(job.copy.load(loader, batches, host.folder))
+    else:
+        # The commit timestamp is taken late, because a backup of the target cluster between that
+        # timestamp and the ingestion would miss the records.
+        ts = loader.stores.pd.tso()
+        for files in write_records(batches, ts, host.folder, cipher=loader.cipher):
             loader.load_all(files)
-        else:
-            entries += copy.load(loader, files)
-    if copy is not None:
-        copy.finish(entries)

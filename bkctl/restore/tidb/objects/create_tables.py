@@ -8,17 +8,22 @@ A table that TiDB cannot create as it was is left out, and the other tables are 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import as_completed
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from bkctl.clients.pd import PdClient
 from bkctl.clients.sql import SqlClient, SqlError, StatementRejectedError
-from bkctl.errors import UsageError
+from bkctl.errors import BkctlError, UsageError
+from bkctl.process.threads import Threads
 from bkctl.restore.cluster.checks.preflight import Reader
 from bkctl.restore.left_sql import LeftSql
 from bkctl.restore.tidb.loading.load import LAYOUT
 from bkctl.restore.tidb.objects.select_tables import ChosenTable, databases_of
+from bkctl.restore.tidb.session import RestoreSession
 from bkctl.tidb.rewrite.check_names import with_unique_check_names
 from bkctl.tidb.rewrite.rename_rules import TableName
 from bkctl.tidb.rewrite.write_rules import WriteRules
@@ -32,6 +37,7 @@ from bkctl.verdict.notice import Message, Notify, routine
 
 MAX_NAME = 64
 STAMPS = 1 << 24
+_MOST_SESSIONS, _TABLES_PER_SESSION = 32, 4
 _SYNTAX_ERROR, _UNKNOWN_VARIABLE, _DUPLICATE_CHECK_NAME = 1064, 1193, 3822
 _NOT_SUPER = (1227, 8121)
 # Session variables that some TiDB versions require for creating these kinds of tables.
@@ -167,12 +173,20 @@ class NewTables:
         """Return the names of the cluster's databases, in lower case."""
         return {str(row[0]).lower() for row in self._sql.rows("SHOW DATABASES")}
 
-    def create(self) -> list[ChosenTable]:
+    def create(self, *, has_changefeed: bool) -> list[ChosenTable]:
         """Create missing databases, sequences and empty tables; return the sequences and tables."""
-        self._allow()
+        self._allow(self._sql)
         self._create_databases()
         missing = [each for each in self.unpublished if not self.has(each) and not each.table.view]
-        for each in sorted(missing, key=lambda each: each.table.sequence is None):
+        self._create_in_turn(each for each in missing if each.table.sequence is not None)
+        # TiCDC has to split the text of a merged job into its statements again, and can fail.
+        if not has_changefeed:
+            self._create_together([each for each in missing if _is_plain(each.table)])
+        self._create_in_turn(e for e in missing if e.has_rows and not self.has(e))
+        return [each for each in missing if self.has(each)]
+
+    def _create_in_turn(self, objects: Iterable[ChosenTable]) -> None:
+        for each in objects:
             try:
                 if each.table.sequence is not None:
                     self._create_sequence(each)
@@ -182,7 +196,34 @@ class NewTables:
                     self._create_table(each)
             except StatementRejectedError as e:
                 self.leave_out(each, _rejected(e))
-        return [each for each in missing if self.has(each)]
+
+    def _create_together(self, tables: Sequence[ChosenTable]) -> None:
+        """Create many tables in concurrent sessions, whose statements TiDB merges into fewer jobs.
+
+        A merged job fails as a whole, so a rejected table is left to `_create_in_turn`. So is the
+        share of a session that cannot be opened, as under a limit on the user's connections.
+        """
+        waiting = deque(tables)
+
+        def create_next() -> None:
+            try:
+                sql = RestoreSession(self._sql.server)
+            except BkctlError:
+                return
+            with sql, suppress(IndexError):
+                self._allow(sql)
+                while each := waiting.popleft():
+                    with suppress(StatementRejectedError):
+                        sql.rows(create_statement(each.table, quoted(*self.temporary_name(each))))
+                        self.adopt(each)
+
+        if (sessions := min(_MOST_SESSIONS, len(tables) // _TABLES_PER_SESSION)) > 1:
+            with Threads(sessions, thread_name_prefix="create") as threads:
+                try:
+                    for done in as_completed(threads.submit(create_next) for _ in range(sessions)):
+                        done.result()
+                finally:
+                    waiting.clear()
 
     def leave_out(self, each: ChosenTable, reason: str) -> None:
         """Exclude a table from the restore, and drop it if it has been created."""
@@ -196,17 +237,10 @@ class NewTables:
             del self._made[each.new_name]
         self._complete.discard(each.new_name)
 
-    def _allow(self) -> None:
+    def _allow(self, sql: SqlClient) -> None:
         own = {one for each in self.with_rows for one in WriteRules(each.table).create_settings}
         for setting in (*_ALLOWED, *own):
-            self._set(setting)
-
-    def _set(self, setting: str) -> None:
-        try:
-            self._sql.rows(f"SET SESSION {setting}")
-        except SqlError as e:
-            if e.code != _UNKNOWN_VARIABLE:
-                raise
+            _set(sql, setting)
 
     def _create_databases(self) -> None:
         existing = self.databases()
@@ -239,11 +273,11 @@ class NewTables:
             self._sql.rows(statement)
 
     def _create_with_default_shard_bits(self, each: ChosenTable) -> None:
-        self._set(f"tidb_shard_row_id_bits = {each.table.shard_row_id_bits}")
+        _set(self._sql, f"tidb_shard_row_id_bits = {each.table.shard_row_id_bits}")
         try:
             self._create_table(replace(each, table=replace(each.table, shard_row_id_bits=0)))
         finally:
-            self._set("tidb_shard_row_id_bits = 0")
+            _set(self._sql, "tidb_shard_row_id_bits = 0")
 
     def _create_table(self, each: ChosenTable) -> None:
         name = quoted(*self.temporary_name(each))
@@ -319,6 +353,23 @@ class NewTables:
             self._sql.rows(statement)
         self._made.clear()
         self._made_databases.clear()
+
+
+def _set(sql: SqlClient, setting: str) -> None:
+    try:
+        sql.rows(f"SET SESSION {setting}")
+    except SqlError as e:
+        if e.code != _UNKNOWN_VARIABLE:
+            raise
+
+
+def _is_plain(table: Table) -> bool:
+    """Return whether one statement creates a table, whatever other tables are being created.
+
+    The names of CHECK constraints must be unique in a database, which a merged job does not check.
+    """
+    is_special = table.sequence is not None or table.constraints or overflows_shard_bits(table)
+    return not (is_special or any(default_statements(table, "")))
 
 
 def _rejected(error: StatementRejectedError) -> str:

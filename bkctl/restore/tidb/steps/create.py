@@ -8,6 +8,7 @@ from bkctl.restore.tidb.objects.next_ids import find_low_counters
 from bkctl.restore.tidb.objects.select_tables import ChosenTable
 from bkctl.restore.tidb.progress import Stage, definition_digest
 from bkctl.restore.tidb.resume import UnloadedTable
+from bkctl.restore.tidb.session import sql_phase
 from bkctl.restore.tidb.steps.check import Checked, check_any_remains
 from bkctl.restore.tidb.steps.job import Job
 from bkctl.restore.tidb.steps.take_over import Earlier
@@ -34,9 +35,11 @@ def create(checked: Checked) -> tuple[dict[TableName, Table], list[UnloadedTable
     If no table can be restored, drop what was created and raise UsageError.
     """
     job, tables, unloaded = checked.job, checked.job.tables, list[UnloadedTable]()
+    feeds = checked.methods.subscribers.feeds
     _begin(job, checked.earlier)
     checked.publisher.clean_up()
-    new = {each.new_name for each in tables.create()}
+    with sql_phase("TiDB is creating the tables"):
+        new = {e.new_name for e in tables.create(has_changefeed=bool(feeds))}
     try:
         created = read_created(job)
         for each in tables.unpublished:
