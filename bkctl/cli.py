@@ -44,7 +44,7 @@ from bkctl.commands.framework.key_files import check_key_files
 from bkctl.commands.framework.option_groups import flattened, side_options
 from bkctl.commands.framework.repeated_options import check_repeated_options, values_of
 from bkctl.commands.framework.unused_options import warn_of_dependent_options
-from bkctl.commands.options.store_choice import overridden_options
+from bkctl.commands.options.source.store_choice import overridden_options
 from bkctl.commands.parsing.scalars import enable_fast_parsing
 from bkctl.commands.runtime.advice import naming_commands
 from bkctl.commands.runtime.exit_codes import UNWINDING, exit_code_of
@@ -409,7 +409,7 @@ def _reporting_refusal(ctx: Any) -> Iterator[None]:
 
 def _early_reporter(ctx: Any, command: TyperCommand, args: list[str]) -> OutcomeReporter:
     """Return the reporter for a command whose options may not all have been evaluated."""
-    from bkctl.commands.options.hooks import Hooks
+    from bkctl.commands.options.reporting.hooks import Hooks
     from bkctl.commands.runtime.command_reporting import early_reporter
 
     def setting(name: str) -> str:
@@ -569,7 +569,7 @@ def _show_version(wanted: bool) -> None:
 
 def _command(name: str) -> Any:
     """Import a command's module and build a Typer command from the function of the same name."""
-    from bkctl.commands.options.logging import Log
+    from bkctl.commands.options.reporting.logging import Log
 
     module = importlib.import_module(_MODULES[name])
     function = getattr(module, name if name != "list" else "list_")

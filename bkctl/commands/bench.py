@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 
 from bkctl.bench.results import MEASUREMENTS
 from bkctl.commands.framework import declare as options
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.raw_kv import Raw
-from bkctl.commands.options.region_map import RegionMapFrom
-from bkctl.commands.options.time_range import Window
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.raw_kv import Raw
+from bkctl.commands.options.selection.time_range import Window
+from bkctl.commands.options.source.region_map import RegionMapFrom
 from bkctl.errors import UsageError
 from bkctl.process.files.access import users_own_files
 from bkctl.ui.terminal.output import Page, print_json

@@ -19,12 +19,12 @@ from bkctl.regions.keyspace import Keyspace
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain_coverage import ChainHole
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.latest import later_clusters
 from bkctl.repository.catalog.listing import read_catalog_for
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
-from bkctl.repository.catalog.restore_checks import gap_refusal, partial_refusal
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.restorability.restore_checks import gap_refusal, partial_refusal
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_damage import ChainDamage, chain_damage, keys_to_take
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader

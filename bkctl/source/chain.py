@@ -19,7 +19,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
 from bkctl.regions.spans import Span, span_of, subtract_spans
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.repository.read.repaired_chain import RepairedChain, Repairs

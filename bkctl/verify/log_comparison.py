@@ -26,10 +26,10 @@ from bkctl.remote.topology.backup_hosts import chain_samples
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import CheckRecords, log_subject
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.log_comparisons import Extent, read_last_comparison
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.logs.log_comparisons import Extent, read_last_comparison
 from bkctl.source.gc_check import latest_pairs, stored_safe_point
 from bkctl.source.model.context import RunContext
 from bkctl.source.model.replica_check import ReplicaCheck

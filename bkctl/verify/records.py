@@ -8,10 +8,14 @@ from collections.abc import Iterator, Sequence
 from bkctl.keys import ALL_KEYS, KeyRange
 from bkctl.pitr.replay.comparing.comparison_record import write_record
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import Catalog
-from bkctl.repository.catalog.log_backup import METADATA_FOLDER
-from bkctl.repository.catalog.log_comparisons import Extent, LastComparison, write_last_comparison
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.logs.log_backup import METADATA_FOLDER
+from bkctl.repository.catalog.logs.log_comparisons import (
+    Extent,
+    LastComparison,
+    write_last_comparison,
+)
 from bkctl.verify.level import Level
 from bkctl.verify.result import Verification
 

@@ -27,8 +27,8 @@ from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import OpenFinding
-from bkctl.repository.catalog.log_backup import LogRange
-from bkctl.repository.catalog.log_comparisons import Extent
+from bkctl.repository.catalog.logs.log_backup import LogRange
+from bkctl.repository.catalog.logs.log_comparisons import Extent
 from bkctl.source.model.replica_check import ReplicaCheck
 from bkctl.verify.against.difference_counts import Differences
 from bkctl.verify.against.replay_report import LogComparison

@@ -30,7 +30,6 @@ from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
 from bkctl.repository.catalog.adoption import adopt
-from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import (
     FAILS_WITH_KEY,
     KEY_LEVEL,
@@ -40,6 +39,8 @@ from bkctl.repository.catalog.checks import (
     OpenFinding,
     log_subject,
 )
+from bkctl.repository.catalog.entries.adoption_id import adoption_id
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary, summarize
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import (
     Catalog,
@@ -49,9 +50,8 @@ from bkctl.repository.catalog.listing import (
     root_name,
 )
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, load_backup
-from bkctl.repository.catalog.log_entries import unknown_entry_warnings
-from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data
-from bkctl.repository.catalog.summary import BackupState, BackupSummary, summarize
+from bkctl.repository.catalog.logs.log_entries import unknown_entry_warnings
+from bkctl.repository.catalog.restorability.restore_checks import RestoreChecks, missing_data
 from bkctl.repository.read.gate import catalog_of, objections
 from bkctl.storage.base import UnreadableFileError
 from bkctl.storage.url import StorageSpec, open_storage

@@ -11,8 +11,8 @@ from bkctl.confirm.backlog import backlog_of, time_limit
 from bkctl.confirm.chain import Piece
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
-from bkctl.repository.catalog.summary import BackupFacts
-from bkctl.repository.catalog.unconfirmed import backup_with_backlog
+from bkctl.repository.catalog.entries.summary import BackupFacts
+from bkctl.repository.catalog.restorability.unconfirmed import backup_with_backlog
 from tests.confirm import model
 from tests.confirm.model import World, key
 from tests.support.confirm.nights import night

@@ -29,7 +29,7 @@ from bkctl.process.workers.helper import Helper
 from bkctl.process.workers.pool import Emitted, JobDone, PoolEvent, WorkerPool
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
-from bkctl.repository.catalog import summary
+from bkctl.repository.catalog.entries import summary
 from bkctl.store.snapshot import snapshot as view
 from tests.support.soak import IS_SOAK
 

@@ -10,8 +10,9 @@ import shutil
 import pytest
 
 from bkctl.codec.encryption.cipher import Cipher
-from bkctl.repository.catalog import cache, summary
+from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.entries import summary
 from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
 from tests.support.system.encrypted_site import KEY, EncryptedSite

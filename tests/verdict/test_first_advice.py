@@ -56,7 +56,7 @@ def test_each_command_has_one_line_whatever_the_users_text(tmp_path, monkeypatch
             Advice("To copy it", {"store_id": 2}),
         )
 
-    monkeypatch.setattr("bkctl.commands.options.repository.Repository.spec", refuse)
+    monkeypatch.setattr("bkctl.commands.options.stored.repository.Repository.spec", refuse)
     words = "verify", "--storage", tmp_path
     lines = bkctl(*words).stderr.splitlines()
     assert [line.partition(", run: bkctl verify ")[0] for line in lines] == [

@@ -14,8 +14,8 @@ import pytest
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.process.workers.pool import Emitted, JobLost, WorkerPool
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.url import parse_storage
 from bkctl.store.open_store import SourceOptions
@@ -313,7 +313,9 @@ def test_a_shared_base_backup_is_read_once(
         read.extend(each.name for each in chain)
         return load_chain(storage, chain)
 
-    monkeypatch.setattr("bkctl.repository.catalog.restore_checks.load_chain", load_and_record)
+    monkeypatch.setattr(
+        "bkctl.repository.catalog.restorability.restore_checks.load_chain", load_and_record
+    )
     with Verifier(parse_storage(str(tmp_path)), Level.SIZE, 1) as verifier:
         names = verifier.all_names()
         assert {verifier.verify(name, Quiet()).status for name in names} == {"ok"}

@@ -28,9 +28,9 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process.files.reads import retried
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.clones import cloned_clusters, has_lapsed, has_taken_over, is_marked
+from bkctl.repository.catalog.entries.summary import MAX_CLOCK_SKEW, BackupSummary, StoreSite
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupSummary, StoreSite
 from bkctl.source.store_identity import advertised_address
 from bkctl.verdict.notice import Notify
 

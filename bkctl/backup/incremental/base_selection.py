@@ -24,10 +24,10 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import ALL_KEYS, KeyRange, KeySet
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.covered_keys import ContentDigest
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.restore_checks import RestoreChecks
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.restorability.restore_checks import RestoreChecks
 from bkctl.repository.read.base_chain import BaseChain, load_base_chain
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope

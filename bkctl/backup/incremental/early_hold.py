@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from bkctl.errors import StorageError
 from bkctl.process.events import Listener
+from bkctl.repository.catalog.entries.summary import BackupState
 from bkctl.repository.catalog.listing import Catalog, read_catalog
-from bkctl.repository.catalog.summary import BackupState
 from bkctl.source import stores
 from bkctl.storage.counted import counted_storage
 

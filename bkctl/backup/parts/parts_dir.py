@@ -40,7 +40,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.sealed_claim import RunSeal
 from bkctl.repository.backupmeta.names import META_NAME, PARTS_DONE_FOLDER, PARTS_FOLDER
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, Timing, repository_lock
 from bkctl.storage.base import NotFoundError, Storage
 from bkctl.storage.stored import StoredObject, open_stored

@@ -24,7 +24,7 @@ from bkctl.raft.regions import ClusterRegions, cluster_regions
 from bkctl.raft.replica_choice import Choice, choose
 from bkctl.raft.spread import spread_over_stores
 from bkctl.repository.backup_dir.checkpoint import FinishedRange
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 
 
 class Quorum(Struct, frozen=True, dict=True):

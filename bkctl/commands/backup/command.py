@@ -13,10 +13,10 @@ from msgspec import structs
 from bkctl.commands.backup.executors import dask_workers, local_workers
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.framework.declare import notify, waits_for_turn
-from bkctl.commands.options.region_map import naming_region_map
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.time_range import Window
-from bkctl.commands.options.topology import pd_of_topology
+from bkctl.commands.options.selection.time_range import Window
+from bkctl.commands.options.source.region_map import naming_region_map
+from bkctl.commands.options.source.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.source.topology import pd_of_topology
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter, early_failure_report
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.errors import RepositoryLockedError, UsageError

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from bkctl.commands.framework.declare import option, required
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.topology import TopologyOptions, remote_workers
+from bkctl.commands.options.source.topology import TopologyOptions, remote_workers
 from bkctl.errors import UsageError
 
 if TYPE_CHECKING:

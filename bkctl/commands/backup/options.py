@@ -22,17 +22,16 @@ from bkctl.commands.framework.declare import (
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.gc import GarbageCollection
-from bkctl.commands.options.hooks import Hooks
-from bkctl.commands.options.key_range import KeysOfKeyspace
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.overrule import OverruleLostKey
-from bkctl.commands.options.raw_kv import RawOfVersion
-from bkctl.commands.options.region_map import RegionMapFrom, StoreId
-from bkctl.commands.options.repository import Repository, WaitOthers
-from bkctl.commands.options.store import (
+from bkctl.commands.options.reporting.hooks import Hooks
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.key_range import KeysOfKeyspace
+from bkctl.commands.options.selection.raw_kv import RawOfVersion
+from bkctl.commands.options.selection.table_filter import Filter, table_filter
+from bkctl.commands.options.selection.time_range import TypedTime, Window, check_clock
+from bkctl.commands.options.source.gc import GarbageCollection
+from bkctl.commands.options.source.region_map import RegionMapFrom, StoreId
+from bkctl.commands.options.source.store import (
     CompareReplicas,
     Dbs,
     More,
@@ -40,9 +39,10 @@ from bkctl.commands.options.store import (
     check_comparable,
     check_region_map,
 )
-from bkctl.commands.options.table_filter import Filter, table_filter
-from bkctl.commands.options.time_range import TypedTime, Window, check_clock
-from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.output_files import GroupReadable, SstFiles
+from bkctl.commands.options.stored.repository import Repository, WaitOthers
 from bkctl.commands.parsing.sizes_durations import duration, share
 from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import UsageError

@@ -15,10 +15,10 @@ from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.framework.command_line import arguments_for, mask_logins
 from bkctl.commands.framework.config_file import is_typed, settings_for, typed_config
 from bkctl.commands.framework.repeated_options import values_of
-from bkctl.commands.options.hooks import Hooks
-from bkctl.commands.options.key_range import KeysOfKeyspace
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.time_range import Window
+from bkctl.commands.options.reporting.hooks import Hooks
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.key_range import KeysOfKeyspace
+from bkctl.commands.options.selection.time_range import Window
 from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:

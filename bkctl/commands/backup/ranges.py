@@ -13,21 +13,21 @@ from msgspec import Struct, structs
 from bkctl.codec.tso import describe_ts
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import ReadAll, notify, option, required
-from bkctl.commands.options.key_range import KeysOfKeyspace
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.raw_kv import RawOfVersion
-from bkctl.commands.options.region_map import (
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.key_range import KeysOfKeyspace
+from bkctl.commands.options.selection.raw_kv import RawOfVersion
+from bkctl.commands.options.selection.table_filter import Filter, table_filter
+from bkctl.commands.options.selection.time_range import Window
+from bkctl.commands.options.source.region_map import (
     RegionMapFrom,
     StoreId,
     load_region_map,
     naming_region_map,
 )
-from bkctl.commands.options.store import Dbs, More, SourceAccess, check_region_map
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.table_filter import Filter, table_filter
-from bkctl.commands.options.time_range import Window
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.commands.options.source.store import Dbs, More, SourceAccess, check_region_map
+from bkctl.commands.options.source.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions, pd_of_topology, remote_workers
 from bkctl.errors import BkctlError, UsageError
 from bkctl.source.model.scope import Scope
 from bkctl.store.datadir.store_ident import API_V1

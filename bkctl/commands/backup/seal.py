@@ -11,11 +11,11 @@ import typer
 from bkctl.commands.backup.ending import finish_backup
 from bkctl.commands.backup.log import log_ending
 from bkctl.commands.framework import declare as options
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.hooks import Hooks
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.repository import Repository, WaitOthers
+from bkctl.commands.options.reporting.hooks import Hooks
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.output_files import GroupReadable
+from bkctl.commands.options.stored.repository import Repository, WaitOthers
 from bkctl.commands.runtime.backup_reporting import OutcomeReporter, early_failure_report
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json

@@ -25,11 +25,15 @@ from bkctl.commands.doctor.command_line import (
 from bkctl.commands.doctor.encryption import choose_encryption
 from bkctl.commands.framework.config_file import skip_unusable, value_origin
 from bkctl.commands.framework.declare import Jobs, Progress, ProgressMode, notify, required
-from bkctl.commands.options.doctor import DoctorOptions
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions, remote_workers, with_tiup_certificates
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.source.doctor import DoctorOptions
+from bkctl.commands.options.source.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import (
+    TopologyOptions,
+    remote_workers,
+    with_tiup_certificates,
+)
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.advice import advised_command
 from bkctl.commands.runtime.command_reporting import finish, record_result

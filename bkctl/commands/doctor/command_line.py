@@ -18,11 +18,11 @@ from bkctl.commands.backup.options import BackupOptions, LockOptions
 from bkctl.commands.export.options import ExportOptions
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import UNUSABLE, settings_for, typed_config
-from bkctl.commands.options.raw_kv import RawOfVersion
-from bkctl.commands.options.repository import Repository
-from bkctl.commands.options.store import Recovery, SourceAccess
-from bkctl.commands.options.time_range import Window
-from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.selection.raw_kv import RawOfVersion
+from bkctl.commands.options.selection.time_range import Window
+from bkctl.commands.options.source.store import Recovery, SourceAccess
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.stored.repository import Repository
 from bkctl.process.host.surroundings import working_directory
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from bkctl.commands.framework.config_file import settings_for
-from bkctl.commands.options.encryption import Encryption
+from bkctl.commands.options.stored.encryption import Encryption
 from bkctl.commands.parsing.storage_url import parse_storage_option
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from bkctl.commands.export.schemas import read_schemas
 from bkctl.commands.export.source_choice import Source, select_source
 from bkctl.commands.export.sources import open_backup_contents, open_store_contents
 from bkctl.commands.framework.declare import notify, required
-from bkctl.commands.options.topology import remote_workers
+from bkctl.commands.options.source.topology import remote_workers
 from bkctl.commands.parsing.storage_url import for_readable_data, parse_storage_option
 from bkctl.commands.restore.other_backups import naming_other_backup
 from bkctl.commands.runtime import command_reporting as tasks

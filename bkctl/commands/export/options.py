@@ -21,20 +21,20 @@ from bkctl.commands.framework.declare import (
     required,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.accounts import Accounts
-from bkctl.commands.options.before_drop import BeforeDrop
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.fill import FillFrom
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.overrule import OverruleFindings
-from bkctl.commands.options.raw_kv import RawOfVersion
-from bkctl.commands.options.repository import Backups
-from bkctl.commands.options.store import CompareReplicas, Dbs, SourceAccess
-from bkctl.commands.options.table_filter import Filter, Partition, partition_filter
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.accounts import Accounts
+from bkctl.commands.options.selection.before_drop import BeforeDrop
+from bkctl.commands.options.selection.raw_kv import RawOfVersion
+from bkctl.commands.options.selection.table_filter import Filter, Partition, partition_filter
+from bkctl.commands.options.source.store import CompareReplicas, Dbs, SourceAccess
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.fill import FillFrom
+from bkctl.commands.options.stored.log_backup import LogOptions
+from bkctl.commands.options.stored.output_files import GroupReadable
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.commands.parsing.sizes_durations import size
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.job_count import bounded_jobs

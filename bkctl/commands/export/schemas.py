@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from bkctl.commands.export.sources import stores_to_read
-from bkctl.commands.options.raw_kv import RawOfVersion
-from bkctl.commands.options.store import SourceAccess
+from bkctl.commands.options.selection.raw_kv import RawOfVersion
+from bkctl.commands.options.source.store import SourceAccess
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime.verdict import current_gate
 from bkctl.errors import Advice, BkctlError, CancelledError, UsageError
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import SchemaSource
-    from bkctl.commands.options.encryption import Encryption
+    from bkctl.commands.options.stored.encryption import Encryption
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.model.schemas import BorrowedSchemas
     from bkctl.export.output.destination import Destination

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 
 from bkctl.commands.export.options import ExportOptions
 from bkctl.commands.framework.config_file import is_typed, value_origin
-from bkctl.commands.options.fill import check_without_log
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.topology import pd_of_topology
+from bkctl.commands.options.source.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.source.topology import pd_of_topology
+from bkctl.commands.options.stored.fill import check_without_log
+from bkctl.commands.options.stored.log_backup import LogOptions
 from bkctl.commands.runtime.backup_hosts import forget_stores, typed_cluster
 from bkctl.errors import UsageError
 from bkctl.user_data import private

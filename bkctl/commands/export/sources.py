@@ -12,9 +12,9 @@ from msgspec import structs
 
 from bkctl.codec.tso import parse_timestamp
 from bkctl.commands.framework.declare import notify
-from bkctl.commands.options.fill import filled, locate_older
-from bkctl.commands.options.store import check_comparable
-from bkctl.commands.options.time_range import check_clock
+from bkctl.commands.options.selection.time_range import check_clock
+from bkctl.commands.options.source.store import check_comparable
+from bkctl.commands.options.stored.fill import filled, locate_older
 from bkctl.commands.restore.before_drop import before_drop
 from bkctl.commands.runtime.point_in_time import replayed
 from bkctl.commands.runtime.verdict import current_gate
@@ -22,8 +22,8 @@ from bkctl.errors import CancelledError
 
 if TYPE_CHECKING:
     from bkctl.commands.export.options import ExportOptions
-    from bkctl.commands.options.raw_kv import RawOfVersion
-    from bkctl.commands.options.store import SourceAccess
+    from bkctl.commands.options.selection.raw_kv import RawOfVersion
+    from bkctl.commands.options.source.store import SourceAccess
     from bkctl.commands.runtime.signals import Stop
     from bkctl.export.model.request import ExportRequest
     from bkctl.export.output.destination import Destination

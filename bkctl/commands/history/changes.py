@@ -16,8 +16,8 @@ from bkctl.commands.framework.declare import only_if_given
 from bkctl.commands.history.notes import admit_notes
 from bkctl.commands.history.selection import Selection
 from bkctl.commands.history.sources import HistorySources, open_history, open_remains, reads_stores
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.table_filter import table_filter
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.parsing.storage_url import for_readable_data, parse_storage_option
 from bkctl.commands.runtime.advice import advice_of

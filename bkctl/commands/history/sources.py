@@ -16,15 +16,15 @@ from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import notify, only_if_given, option, parse_ts
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.history.selection import TransactionNotFoundError, TransactionStart
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.log_backup import LogOptions
 from bkctl.commands.options.overrule import OverruleFindings
-from bkctl.commands.options.repository import Backups
-from bkctl.commands.options.store import Dbs, SourceAccess
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.time_range import check_clock
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.commands.options.selection.time_range import check_clock
+from bkctl.commands.options.source.store import Dbs, SourceAccess
+from bkctl.commands.options.source.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions, pd_of_topology, remote_workers
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.log_backup import LogOptions
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.commands.runtime.verdict import current_gate, current_verdict, knowledge
 from bkctl.errors import Advice, BkctlError, GcPassedError, UsageError
 from bkctl.history.sources.omissions import Omissions

@@ -25,8 +25,8 @@ from bkctl.commands.history.sources import (
 )
 from bkctl.commands.history.undo_hold import UndoHold
 from bkctl.commands.history.undo_remains import UNCERTAIN, plan_remains
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.table_filter import table_filter
 from bkctl.commands.options.tidb_login import TidbLogin
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.commands.runtime.verdict import current_verdict

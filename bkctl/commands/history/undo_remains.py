@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from bkctl.codec.tso import format_ts
 from bkctl.commands.history.sources import HistorySources, open_remains
-from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.options.selection.table_filter import table_filter
 from bkctl.errors import GcPassedError
 from bkctl.history.sources.safe_point import STOP_GC
 from bkctl.ui.terminal import log

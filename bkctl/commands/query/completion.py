@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from bkctl.commands.options.output import ConfigOptions
+from bkctl.commands.options.reporting.output import ConfigOptions
 
 HELP = """\
 The script completes commands, options, option values with fixed choices, and backup names in a

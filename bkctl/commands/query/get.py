@@ -10,12 +10,12 @@ import typer
 
 from bkctl.commands.framework.declare import only_if_given, option, parse_point
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.key_range import check_no_keyspace, recorded_keyspace_id
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
 from bkctl.commands.options.overrule import OverruleFindings
-from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.key_range import check_no_keyspace, recorded_keyspace_id
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.log_backup import LogOptions
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.commands.parsing.keys import KeyFormat, is_named, parse_key
 from bkctl.commands.runtime.cross_check import cross_check_fields, log_cross_check
 from bkctl.commands.runtime.point_in_time import replayed

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 
-from bkctl.commands.options import html as page_options
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.reporting import html as page_options
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.ui.terminal import log
 from bkctl.ui.terminal.output import Page, print_json
 

@@ -13,10 +13,10 @@ from msgspec import structs
 
 from bkctl.commands.framework.config_file import is_typed
 from bkctl.commands.framework.declare import notify, option
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.region_map import RegionMapFrom, StoreId, load_region_map
-from bkctl.commands.options.store import Dbs, More, SourceAccess
-from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.source.region_map import RegionMapFrom, StoreId, load_region_map
+from bkctl.commands.options.source.store import Dbs, More, SourceAccess
+from bkctl.commands.options.source.tls import TlsOptions
 from bkctl.errors import CorruptionError, SourceError, UsageError
 from bkctl.ui.terminal import log, redaction
 from bkctl.ui.terminal.human import format_count

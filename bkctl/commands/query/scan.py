@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.framework.declare import option
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.key_range import KeysOfKeyspace
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.key_range import KeysOfKeyspace
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.log_backup import LogOptions
 from bkctl.commands.query.get import (
     Backup,
     BackupChoiceOptions,

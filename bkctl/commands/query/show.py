@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from bkctl.commands.options import html as page_options
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.reporting import html as page_options
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.commands.runtime.table_names import load_table_names
 from bkctl.ui.terminal import table_names as naming

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.command_line import arguments_for
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.log_backup import LogOptions
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.commands.parsing.sizes_durations import duration
 from bkctl.commands.runtime.command_reporting import record_result
 from bkctl.errors import DamagedBackupError, UsageError
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from bkctl.codec.encryption.cipher import Cipher
-    from bkctl.repository.catalog.health import ChainHealth, LogHealth
+    from bkctl.repository.catalog.restorability.health import ChainHealth, LogHealth
     from bkctl.storage.base import Storage
 
 HELP = """\
@@ -78,9 +78,9 @@ def status(
     output: Output,
 ) -> None:
     """Run `bkctl status`: print a repository's health, and exit with the code of its verdict."""
-    from bkctl.repository.catalog.health import StatusRequest, assess_chains
     from bkctl.repository.catalog.listing import read_catalog
-    from bkctl.repository.catalog.log_truncation import find_truncations
+    from bkctl.repository.catalog.logs.log_truncation import find_truncations
+    from bkctl.repository.catalog.restorability.health import StatusRequest, assess_chains
     from bkctl.ui.reports import statuses
 
     limit = None if max_age is None else duration("--max-age", max_age)
@@ -130,9 +130,9 @@ def _assess_log(
     from bkctl.pitr.log.backup import open_log
     from bkctl.pitr.replay.backup import find_recorded_gaps
     from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, log_subject
-    from bkctl.repository.catalog.health import LogHealth, last_pass
-    from bkctl.repository.catalog.log_backup import NO_CHECKPOINT, LogRange
-    from bkctl.repository.catalog.log_comparisons import overdue_warning, read_last_comparison
+    from bkctl.repository.catalog.logs.log_backup import NO_CHECKPOINT, LogRange
+    from bkctl.repository.catalog.logs.log_comparisons import overdue_warning, read_last_comparison
+    from bkctl.repository.catalog.restorability.health import LogHealth, last_pass
     from bkctl.repository.read.chain_reader import BackupChoice
     from bkctl.storage.url import open_storage
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from bkctl.codec.tso import compose, format_ts, logical, parse_timestamp, physical_ms
-from bkctl.commands.options.output import Output
+from bkctl.commands.options.reporting.output import Output
 from bkctl.ui.terminal.output import print_json
 
 HELP = """\

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.framework import declare as options
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.repository import OfStore, WaitOthers
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.output_files import GroupReadable
+from bkctl.commands.options.stored.repository import OfStore, WaitOthers
 from bkctl.commands.parsing.storage_url import parse_storage_option
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.findings import record_corrupt_files

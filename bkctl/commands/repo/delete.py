@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from bkctl.commands.framework.declare import option
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Repository, WaitOthers
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.repository import Repository, WaitOthers
 from bkctl.commands.repo.removal_common import DryRun, remove
 
 if TYPE_CHECKING:

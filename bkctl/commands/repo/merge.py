@@ -11,12 +11,12 @@ from msgspec.structs import asdict
 from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework import declare as options
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable, SstFiles
 from bkctl.commands.options.overrule import OverruleFindings
-from bkctl.commands.options.repository import Backups, WaitOthers
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.source.topology import TopologyOptions
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.output_files import GroupReadable, SstFiles
+from bkctl.commands.options.stored.repository import Backups, WaitOthers
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.backup_hosts import forget_stores, reading_hosts, typed_cluster
 from bkctl.commands.runtime.cross_check import print_cross_check

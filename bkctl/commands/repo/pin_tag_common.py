@@ -12,7 +12,7 @@ from bkctl.commands.runtime.skipped_backups import warn_of_skipped
 from bkctl.ui.terminal.output import Page, print_json
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.repository import Backups
+    from bkctl.commands.options.stored.repository import Backups
     from bkctl.repository.backup_dir.pins_tags import Marks
 
 Names = Annotated[

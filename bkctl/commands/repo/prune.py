@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 from bkctl.codec.text.duration import parse_retention
 from bkctl.commands.framework import declare as options
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable
-from bkctl.commands.options.repository import Backups, WaitOthers
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.output_files import GroupReadable
+from bkctl.commands.options.stored.repository import Backups, WaitOthers
 from bkctl.commands.parsing.sizes_durations import duration, naming_option
 from bkctl.commands.repo.removal_common import DryRun, remove
 from bkctl.errors import UsageError

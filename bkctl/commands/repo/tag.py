@@ -7,8 +7,8 @@ from typing import Annotated
 from msgspec.structs import replace
 
 from bkctl.commands.framework.declare import option
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups, WaitOthers
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.repository import Backups, WaitOthers
 from bkctl.commands.repo.pin_tag_common import Names, mark
 from bkctl.errors import UsageError
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.repository import Backups, WaitOthers
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.stored.repository import Backups, WaitOthers
 from bkctl.commands.repo.pin_tag_common import Names, mark
 
 HELP = """\

@@ -16,7 +16,7 @@ from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.log_backup import LogOptions
+    from bkctl.commands.options.stored.log_backup import LogOptions
     from bkctl.history.sources.drops.request import DropRequest
     from bkctl.history.sources.drops.statement import Moment
     from bkctl.repository.read.chain_reader import BackupChoice

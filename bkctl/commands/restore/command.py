@@ -12,8 +12,8 @@ import typer
 from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.options.fill import filled, locate_older
-from bkctl.commands.options.topology import host_workers, with_tiup_certificates
+from bkctl.commands.options.source.topology import host_workers, with_tiup_certificates
+from bkctl.commands.options.stored.fill import filled, locate_older
 from bkctl.commands.restore.accounts import (
     BackedUpAccounts,
     advising_only_accounts,
@@ -32,7 +32,7 @@ from bkctl.process.watchdog import WATCHDOG
 from bkctl.ui.terminal.shell import shell_command
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.key_range import KeysOfKeyspace
+    from bkctl.commands.options.selection.key_range import KeysOfKeyspace
     from bkctl.keys import KeySet
     from bkctl.pitr.replay.backup import ReplayedBackup
     from bkctl.remote.topology.executor import RemoteCluster

@@ -21,18 +21,18 @@ from bkctl.commands.framework.declare import (
 )
 from bkctl.commands.framework.option_groups import OptionGroup
 from bkctl.commands.framework.unused_options import warn_of_unused
-from bkctl.commands.options.accounts import Accounts
-from bkctl.commands.options.before_drop import BeforeDrop
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.fill import FillFrom, check_without_log
-from bkctl.commands.options.key_range import KeysOfKeyspace
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.output_files import GroupReadable
 from bkctl.commands.options.overrule import OverruleOption
-from bkctl.commands.options.table_filter import Filter, Partition, partition_filter
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.selection.accounts import Accounts
+from bkctl.commands.options.selection.before_drop import BeforeDrop
+from bkctl.commands.options.selection.key_range import KeysOfKeyspace
+from bkctl.commands.options.selection.table_filter import Filter, Partition, partition_filter
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.fill import FillFrom, check_without_log
+from bkctl.commands.options.stored.log_backup import LogOptions
+from bkctl.commands.options.stored.output_files import GroupReadable
 from bkctl.commands.query.get import BackupChoiceOptions
 from bkctl.commands.restore.before_drop import before_drop
 from bkctl.commands.restore.to_cluster import IntoCluster

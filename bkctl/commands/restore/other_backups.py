@@ -11,7 +11,7 @@ import typer
 from bkctl.codec.tso import format_ts
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.config_file import is_typed, typed_config
-from bkctl.commands.options.table_filter import partition_filter
+from bkctl.commands.options.selection.table_filter import partition_filter
 from bkctl.commands.restore.accounts import WITHOUT_TABLES
 from bkctl.commands.restore.before_drop import find_moment
 from bkctl.errors import (

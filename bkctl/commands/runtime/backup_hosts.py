@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import typer
 
 from bkctl.commands.framework.config_file import value_origin
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions, remote_workers
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions, remote_workers
 from bkctl.commands.runtime.remedies import PARAMS
 from bkctl.store.datadir.priority import Priority
 from bkctl.ui.terminal import log

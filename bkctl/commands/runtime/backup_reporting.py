@@ -26,7 +26,7 @@ from bkctl.user_data import private
 from bkctl.verdict.outcome import Outcome
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.hooks import Hooks
+    from bkctl.commands.options.reporting.hooks import Hooks
     from bkctl.commands.runtime.run_hooks import SpareRunner
     from bkctl.repository.backup_dir.report import Report
     from bkctl.ui.metrics.backup_metrics import RunMetrics

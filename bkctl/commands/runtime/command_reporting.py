@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from bkctl.commands.framework.config_file import skip_unusable
 from bkctl.commands.framework.option_groups import side_options
-from bkctl.commands.options.hooks import Hooks
+from bkctl.commands.options.reporting.hooks import Hooks
 from bkctl.commands.runtime.backup_reporting import (
     OutcomeReporter,
     as_bkctl_error,

@@ -16,7 +16,7 @@ from bkctl.process import phases, progress
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.log_backup import LogOptions
+    from bkctl.commands.options.stored.log_backup import LogOptions
     from bkctl.pitr.log.backup import LogBackup
     from bkctl.security import Tls
 

@@ -15,7 +15,7 @@ from bkctl.errors import CorruptionError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.log_backup import LogOptions
+    from bkctl.commands.options.stored.log_backup import LogOptions
     from bkctl.pitr.replay.backup import ReplayedBackup, ReplayRequest
     from bkctl.security import Tls
 

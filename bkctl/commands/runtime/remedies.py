@@ -73,8 +73,8 @@ def doctor_advice(params: Mapping[str, object] | None = None) -> str:
     Its options are taken from `params`, which default to the running command's parsed options.
     """
     from bkctl.commands.framework.command_line import arguments_for
-    from bkctl.commands.options.doctor import DoctorOptions
-    from bkctl.commands.options.topology import AGAINST_CLUSTER, is_topology_file
+    from bkctl.commands.options.source.doctor import DoctorOptions
+    from bkctl.commands.options.source.topology import AGAINST_CLUSTER, is_topology_file
 
     if params is None:
         ctx = get_current_context(silent=True)

@@ -31,7 +31,7 @@ def values_for_stores(
 
     Return None if neither --db nor --topology has selected the stores.
     """
-    from bkctl.commands.options.store import SourceAccess
+    from bkctl.commands.options.source.store import SourceAccess
 
     params = ctx.meta[PARAMS]
     if given := [*(params.get("db") or ()), *(params.get("more") or ())]:

@@ -18,7 +18,7 @@ from bkctl.ui.terminal.human import format_names
 from bkctl.verify.level import Level
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.repository.catalog.entries.summary import BackupSummary
     from bkctl.storage.url import StorageSpec
     from bkctl.verify.against.comparison_plan import Against
     from bkctl.verify.result import Verification

@@ -10,7 +10,7 @@ import typer
 from msgspec import structs
 
 from bkctl.commands.framework.config_file import is_typed
-from bkctl.commands.options.topology import AGAINST_CLUSTER
+from bkctl.commands.options.source.topology import AGAINST_CLUSTER
 from bkctl.commands.parsing.sizes_durations import naming_option
 from bkctl.commands.runtime.job_count import bounded_jobs
 from bkctl.commands.verify.options import VerifyOptions

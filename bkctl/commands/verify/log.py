@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from bkctl.commands.options.region_map import naming_region_map
+from bkctl.commands.options.source.region_map import naming_region_map
 from bkctl.commands.verify.run import Run, notify_or_doubt, with_place
 from bkctl.errors import CorruptionError, DamagedBackupError
-from bkctl.repository.catalog.log_comparisons import Extent
+from bkctl.repository.catalog.logs.log_comparisons import Extent
 from bkctl.verify.log_comparison import LogComparer, LogRequest
 
 if TYPE_CHECKING:

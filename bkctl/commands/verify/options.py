@@ -16,14 +16,14 @@ from bkctl.commands.framework.declare import (
     parse_ts,
 )
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.encryption import Encryption
-from bkctl.commands.options.log_backup import LogOptions
-from bkctl.commands.options.output import Output
-from bkctl.commands.options.region_map import RegionMapFrom
-from bkctl.commands.options.repository import Backups
-from bkctl.commands.options.store import SourceAccess
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.reporting.output import Output
+from bkctl.commands.options.source.region_map import RegionMapFrom
+from bkctl.commands.options.source.store import SourceAccess
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions
+from bkctl.commands.options.stored.encryption import Encryption
+from bkctl.commands.options.stored.log_backup import LogOptions
+from bkctl.commands.options.stored.repository import Backups
 from bkctl.verify.level import Level
 
 Names = Annotated[

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from bkctl.commands.framework.declare import notify
-from bkctl.commands.options.region_map import naming_region_map
+from bkctl.commands.options.source.region_map import naming_region_map
 from bkctl.commands.runtime import command_reporting as tasks
 from bkctl.commands.runtime.job_count import with_job_count_notice
 from bkctl.commands.runtime.table_names import load_table_names

@@ -12,9 +12,9 @@ from msgspec import Struct, structs
 
 from bkctl.commands.framework.config_file import value_origin
 from bkctl.commands.framework.declare import notify, required
-from bkctl.commands.options.region_map import region_map_loader
-from bkctl.commands.options.store_choice import overridden_options, with_defaults
-from bkctl.commands.options.topology import (
+from bkctl.commands.options.source.region_map import region_map_loader
+from bkctl.commands.options.source.store_choice import overridden_options, with_defaults
+from bkctl.commands.options.source.topology import (
     AGAINST_CLUSTER,
     is_topology_file,
     pd_of_topology,

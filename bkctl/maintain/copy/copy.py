@@ -26,8 +26,8 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.adoption import copy_adoptions, record_adoptions
 from bkctl.repository.catalog.checks import FAILS_WITH_KEY, CheckRecords
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import finding_by, open_backup
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.storage.base import DeniedError, NotFoundError, Storage
 from bkctl.storage.limit import RateLimit, TokenBucket

@@ -15,7 +15,7 @@ from bkctl.pitr.log.restores import DESCRIPTION_NAME, RESTORES_FOLDER
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER, LOG_LOCK, LOG_TRUNCATION_NAME
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, TAGS_NAME
-from bkctl.repository.catalog.log_backup import (
+from bkctl.repository.catalog.logs.log_backup import (
     BASE,
     CHECKPOINT_FOLDER,
     METADATA_FOLDER,

@@ -14,9 +14,9 @@ from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
 from bkctl.repository.backupmeta.names import LATEST, META_NAME, REPORT_NAME
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.clones import is_marked
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import Catalog, open_backup, read_catalog
-from bkctl.repository.catalog.restore_checks import RestoreChecks
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.restorability.restore_checks import RestoreChecks
 from bkctl.repository.read.gate import wrong_data_warnings
 from bkctl.storage.base import DeniedError, NotFoundError, Storage, map_concurrently
 from bkctl.storage.url import StorageSpec

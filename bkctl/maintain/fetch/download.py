@@ -38,7 +38,7 @@ from bkctl.process.threads import Threads
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.sst.write.range_filter import write_key_range
 from bkctl.storage.base import (
     NotFoundError,

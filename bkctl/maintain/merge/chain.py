@@ -28,10 +28,10 @@ from bkctl.repository.backup_dir.report import Report, StoreLineage
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot, pairs_of_chain
 from bkctl.repository.read.chain_excerpt import Excerpts
 from bkctl.repository.read.gate import ReadGate

@@ -42,9 +42,9 @@ from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
+from bkctl.repository.catalog.entries.summary import cache_summary
 from bkctl.repository.catalog.new_entry import with_catalog_fields
-from bkctl.repository.catalog.summary import cache_summary
-from bkctl.repository.catalog.unconfirmed import backup_with_backlog, load_backlog
+from bkctl.repository.catalog.restorability.unconfirmed import backup_with_backlog, load_backlog
 from bkctl.repository.locking.lock import repository_lock
 from bkctl.repository.locking.owner import Life, parse_holder
 from bkctl.repository.read.gate import ReadGate

@@ -20,7 +20,7 @@ from bkctl.codec.memcomparable import encode
 from bkctl.maintain.fetch.download import PlannedFile
 from bkctl.regions.plan import BackupRange
 from bkctl.regions.region import Region, RegionEpoch
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 
 RANGE_SIZE = 64 << 20
 

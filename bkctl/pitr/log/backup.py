@@ -40,14 +40,14 @@ from bkctl.repository.backupmeta.meta import BackupMeta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import CheckRecords, log_subject
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
-from bkctl.repository.catalog.log_backup import (
+from bkctl.repository.catalog.logs.log_backup import (
     CHECKPOINT_FOLDER,
     NO_CHECKPOINT,
     read_log_range,
     read_store_checkpoints,
     read_truncation,
 )
-from bkctl.repository.catalog.log_entries import unknown_entry_warnings
+from bkctl.repository.catalog.logs.log_entries import unknown_entry_warnings
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.storage.base import Storage
 from bkctl.storage.spec import StorageSpec

@@ -25,7 +25,7 @@ from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
     from bkctl.codec.encryption.cipher import Cipher
-    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.repository.catalog.entries.summary import BackupSummary
 
 
 def open_base(

@@ -29,7 +29,7 @@ from bkctl.pitr.log.migrations import Compaction, Edit, Migrations
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import BASE, LogRange, list_log_files
+from bkctl.repository.catalog.logs.log_backup import BASE, LogRange, list_log_files
 from bkctl.storage.base import Storage, map_concurrently
 
 COMPACTIONS_FOLDER = f"{LOG_DATA_FOLDER}/compactions"

@@ -25,7 +25,7 @@ from bkctl.pitr.log.sorting import sort_batches
 from bkctl.pitr.log.unlisted import DataFile, UnlistedFile, UnlistedFiles
 from bkctl.pitr.log.versions import OnMissing, sortable
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
-from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.logs.log_backup import LogRange
 from bkctl.repository.read.lost_keys import Loss
 from bkctl.tidb.tablecodec import META, META_END, META_KEYS, TABLE, table_of
 

@@ -20,7 +20,7 @@ from bkctl.pitr.log.file_times import TimestampRange, span_of
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import METADATA_FOLDER, list_log_files
+from bkctl.repository.catalog.logs.log_backup import METADATA_FOLDER, list_log_files
 from bkctl.storage.base import Storage
 
 _PUT, _VARINT = 1, 0

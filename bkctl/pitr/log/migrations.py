@@ -18,7 +18,7 @@ from bkctl.pitr.log.file_times import TimestampRange, span_of, times_of
 from bkctl.pitr.log.metadata import read_whole
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import BASE, MIGRATIONS_FOLDER, list_log_files
+from bkctl.repository.catalog.logs.log_backup import BASE, MIGRATIONS_FOLDER, list_log_files
 from bkctl.storage.base import ObjectInfo, Storage, map_concurrently
 
 _NEWEST_VERSION = 2

@@ -30,7 +30,7 @@ from bkctl.pitr.log.metadata import is_log_path, read_whole
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.own_files import BLOCKLISTS_NAME, LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import list_log_files, list_log_folders
+from bkctl.repository.catalog.logs.log_backup import list_log_files, list_log_folders
 from bkctl.storage.base import Storage
 from bkctl.tidb.tablecodec import table_of
 

@@ -21,7 +21,7 @@ from bkctl.pitr.log.file_times import TimestampRange, span_of
 from bkctl.pitr.log.metadata import LogPart, times_of_parts
 from bkctl.pitr.log.migrations import Migrations
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.log_backup import BASE, METADATA_FOLDER, LogRange
+from bkctl.repository.catalog.logs.log_backup import BASE, METADATA_FOLDER, LogRange
 from bkctl.storage.base import DeniedError, map_concurrently
 
 _KIND = "flushes"

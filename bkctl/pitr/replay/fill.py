@@ -35,8 +35,8 @@ from bkctl.repository.backup_dir.schema_entries import schema_entries
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.table_meta import TableNotes
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_damage import chain_damage, keys_of
 from bkctl.repository.read.chain_reader import BackupChoice, ChainReader, open_chain
 from bkctl.repository.read.chain_salvage import ChainSalvage, salvaging

@@ -18,14 +18,14 @@ from msgspec.structs import replace
 
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
-from bkctl.repository.catalog.adoption_id import id_without_report
 from bkctl.repository.catalog.checks import CheckRecords, backup_subject
+from bkctl.repository.catalog.entries.adoption_id import id_without_report
 from bkctl.storage.base import NotFoundError, Storage, read_many
 from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Notice
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.repository.catalog.entries.summary import BackupSummary
 
 _KIND = "adopted"
 _MAX_RECORD_BYTES = 1 << 10

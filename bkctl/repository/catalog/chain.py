@@ -30,6 +30,7 @@ from bkctl.errors import (
 )
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import LATEST
+from bkctl.repository.catalog.entries.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.repository.catalog.latest import (
     AmbiguousChoiceError,
     check_unambiguous,
@@ -40,7 +41,6 @@ from bkctl.repository.catalog.latest import (
     store_states,
     without_br_subsets,
 )
-from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.storage.base import DeniedError
 from bkctl.verdict.decision import Verdict
 from bkctl.verdict.kinds import Kind

@@ -18,8 +18,8 @@ from statistics import median_low
 from msgspec.structs import replace
 
 from bkctl.codec.tso import compose
+from bkctl.repository.catalog.entries.summary import BackupSummary, StoreSite
 from bkctl.repository.catalog.latest import series_key
-from bkctl.repository.catalog.summary import BackupSummary, StoreSite
 
 _RUNS_OF_A_SUCCESSOR = 3
 _DAY = compose(86_400_000)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.table_scope import describe_tables
-from bkctl.repository.catalog.summary import BackupFacts, BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupFacts, BackupSummary
 from bkctl.verdict.notice import Message, routine
 
 if TYPE_CHECKING:

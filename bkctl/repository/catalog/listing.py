@@ -36,20 +36,20 @@ from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta
 from bkctl.repository.catalog.clones import has_taken_over, is_marked, with_clones_marked
-from bkctl.repository.catalog.latest import (
-    cluster_warnings,
-    has_tables,
-    recovery_point_warnings,
-    scope_warnings,
-    series_key,
-)
-from bkctl.repository.catalog.summary import (
+from bkctl.repository.catalog.entries.summary import (
     BackupFacts,
     BackupState,
     BackupSummary,
     damaged,
     summarize,
     summarize_unreadable,
+)
+from bkctl.repository.catalog.latest import (
+    cluster_warnings,
+    has_tables,
+    recovery_point_warnings,
+    scope_warnings,
+    series_key,
 )
 from bkctl.storage.base import DeniedError, ObjectInfo, Storage, UnavailableError, read_many
 from bkctl.verdict.kinds import Kind

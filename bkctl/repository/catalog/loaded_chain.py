@@ -26,8 +26,8 @@ from bkctl.repository.catalog.chain_coverage import (
     chain_coverage,
     link_of,
 )
+from bkctl.repository.catalog.entries.summary import BackupSummary, summarize
 from bkctl.repository.catalog.listing import open_backup
-from bkctl.repository.catalog.summary import BackupSummary, summarize
 from bkctl.storage.base import Storage, read_many
 
 if TYPE_CHECKING:

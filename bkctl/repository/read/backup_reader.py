@@ -27,7 +27,7 @@ from bkctl.mvcc.format.write import PUT, parse_write
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import plain_reader, stored_end, stored_extent
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.repository.read.file_batches import Records, decode_pairs
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches
 from bkctl.sst.read.reader import SstReader

@@ -18,9 +18,9 @@ from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.backup_dir.report_unknown import Unknown
 from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.chain_coverage import ChainLink, ChainSoFar
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.summary import BackupSummary
-from bkctl.repository.catalog.unconfirmed import backup_with_backlog, load_backlog
+from bkctl.repository.catalog.restorability.unconfirmed import backup_with_backlog, load_backlog
 from bkctl.repository.read.file_index import BackupRef, FileIndex
 from bkctl.storage.base import Storage
 

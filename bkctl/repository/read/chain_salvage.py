@@ -21,7 +21,7 @@ from pathlib import Path
 from bkctl.errors import CancelledError
 from bkctl.keys import NO_KEYS, KeyRange, KeySet
 from bkctl.process.folders import PrivateFolder
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedBackup
 from bkctl.repository.read.chain_damage import keys_to_take
 from bkctl.repository.read.chain_reader import ChainReader

@@ -12,14 +12,14 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.chain import check_format
-from bkctl.repository.catalog.file_stats import (
+from bkctl.repository.catalog.entries.file_stats import (
     FamilyTotals,
     RegionTotals,
     total_by_family,
     total_by_region,
 )
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import open_summarized, read_catalog
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.read.gate import wrong_data_warnings
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.sst.read.reader import SstReader

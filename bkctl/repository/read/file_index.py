@@ -24,7 +24,7 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog import cache
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedChain, load_chain
 from bkctl.repository.read.backup_reader import Encoding
 from bkctl.repository.read.chain_excerpt import ExcerptLayer

@@ -16,13 +16,13 @@ from bkctl.repository.backup_dir.report import NoteKind
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.names import CHECKS_FOLDER
 from bkctl.repository.catalog.adoption import Adoptions, describe_unauthenticated
-from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import FindingKind
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.adoption_id import adoption_id
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain
-from bkctl.repository.catalog.restore_checks import missing_data
+from bkctl.repository.catalog.restorability.restore_checks import missing_data
 from bkctl.storage.base import DeniedError, NotFoundError
 from bkctl.storage.url import open_storage, split_url
 from bkctl.verdict.decision import Verdict, is_doubt
@@ -30,7 +30,7 @@ from bkctl.verdict.kinds import Kind
 from bkctl.verdict.notice import Message, Notice
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.repository.catalog.entries.summary import BackupSummary
     from bkctl.storage.url import StorageSpec
 
 

@@ -14,9 +14,9 @@ from bkctl.errors import RepositoryLockedError, StorageError, UsageError
 from bkctl.repository.backupmeta.names import LATEST
 from bkctl.repository.catalog.chain import Chains, check_format
 from bkctl.repository.catalog.clones import cloned_clusters
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, read_catalog
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.repository.locking.liveness import is_store_backup_running
 from bkctl.repository.retention.object_lock import deletion_blocker
 from bkctl.repository.retention.policy import possible_bases, why_not_restorable

@@ -14,8 +14,8 @@ from msgspec import Struct, field
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.schema_entries import ddl_jobs
 from bkctl.repository.backup_dir.table_scope import ScopedTable
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import open_backup
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_reader import open_chain
 from bkctl.repository.read.table_search import HISTORY_TABLE, jobs_in_history_table
 from bkctl.storage.base import Storage

@@ -44,7 +44,7 @@ from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backup_dir.table_scope import ScopedTable, TableScope, describe_tables
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.chain import Chains
-from bkctl.repository.catalog.summary import MAX_CLOCK_SKEW, BackupState, BackupSummary
+from bkctl.repository.catalog.entries.summary import MAX_CLOCK_SKEW, BackupState, BackupSummary
 from bkctl.storage.br_repository import MANAGED_BY_BR
 
 _DAY = 86400

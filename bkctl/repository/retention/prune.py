@@ -34,10 +34,10 @@ from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, OpenFinding
 from bkctl.repository.catalog.clones import cloned_clusters
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.latest import concurrent_clusters
 from bkctl.repository.catalog.listing import Catalog, clean_cache, read_catalog
-from bkctl.repository.catalog.restore_checks import RestoreChecks
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.restorability.restore_checks import RestoreChecks
 from bkctl.repository.locking.liveness import ACTIVE_PART_SECONDS, PART_LOCK
 from bkctl.repository.retention.dropped_tables import DropHistory
 from bkctl.repository.retention.object_lock import deletion_blocker

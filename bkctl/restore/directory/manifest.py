@@ -31,7 +31,7 @@ from bkctl.process.files.reads import is_file
 from bkctl.process.files.small import open_regular
 from bkctl.process.files.sync import sync_directory_at
 from bkctl.process.shortage import os_error_reason
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.source.gc_check import MAX_RECORD_HEAD, RECORD_NAME
 
 _MAX_LINE = 1024

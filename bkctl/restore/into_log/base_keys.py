@@ -12,8 +12,8 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.encrypted_meta import decrypt_meta
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.backupmeta.stream_parser import MAX_META_BYTES
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.storage.stored import open_stored
 

@@ -34,7 +34,7 @@ from bkctl.process import interrupts
 from bkctl.process.workers.detached import call_detached
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import BASE, MIGRATIONS_FOLDER
+from bkctl.repository.catalog.logs.log_backup import BASE, MIGRATIONS_FOLDER
 from bkctl.storage.base import NotFoundError, Storage, map_concurrently
 from bkctl.storage.br_folder import BrFolder
 from bkctl.storage.url import StorageSpec, open_backend

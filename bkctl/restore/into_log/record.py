@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     from bkctl.codec.encryption.cipher import Cipher
 
 _LISTS_AT_A_TIME = 256
-_HELD_BYTES, _PAIR_OVERHEAD = 48 << 20, 48
+_HELD_BYTES = 48 << 20
+_PAIR_OVERHEAD = 48
 _opened = lru_cache(maxsize=1)(open_log)
 
 

@@ -29,7 +29,7 @@ from bkctl.process.folders import PrivateFolder
 from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.backupmeta.proto_fields import parsed
-from bkctl.repository.catalog.log_backup import CHECKPOINT_FOLDER, MIGRATIONS_FOLDER
+from bkctl.repository.catalog.logs.log_backup import CHECKPOINT_FOLDER, MIGRATIONS_FOLDER
 from bkctl.repository.read.pair_batches import PairBatch
 from bkctl.restore.cluster.mvcc_sst_writer import write_records
 from bkctl.restore.into_log.migrations import append_obstacle, open_log

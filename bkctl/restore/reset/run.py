@@ -39,7 +39,7 @@ from bkctl.process import interrupts
 from bkctl.process.deadline import RetryCause
 from bkctl.process.folders import PrivateFolder
 from bkctl.regions.keyspace import Keyspace
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.lost_keys import advising_skip_damaged
 from bkctl.repository.read.pair_batches import BackedUpVersion, PairBatch, in_batches, unexpired

@@ -17,7 +17,7 @@ from bkctl.ui.terminal.keys import name_keys
 
 if TYPE_CHECKING:
     from bkctl.repository.backup_dir.report_throughput import Pace, SlowRange
-    from bkctl.repository.catalog.file_stats import FileTotals
+    from bkctl.repository.catalog.entries.file_stats import FileTotals
     from bkctl.repository.read.details import BackupDetails
 
 _MAX_LISTED = 20

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from bkctl.codec.text.size import format_size
-from bkctl.repository.catalog.summary import BackupState
+from bkctl.repository.catalog.entries.summary import BackupState
 from bkctl.ui.pages import html
 from bkctl.ui.pages.html import ChartColumn
 from bkctl.ui.pages.timeline import Timeline, format_end_date
@@ -15,8 +15,8 @@ from bkctl.ui.terminal.human import format_count, format_duration
 
 if TYPE_CHECKING:
     from bkctl.repository.catalog.chain import ChainNode
+    from bkctl.repository.catalog.entries.summary import BackupSummary
     from bkctl.repository.catalog.listing import Catalog
-    from bkctl.repository.catalog.summary import BackupSummary
 
 _MAX_BACKUPS = 1000
 _MAX_COLUMNS = 120

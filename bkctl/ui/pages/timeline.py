@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import compose, physical_ms, to_datetime
-from bkctl.repository.catalog.summary import BackupState
+from bkctl.repository.catalog.entries.summary import BackupState
 from bkctl.ui.pages.html import Bar, BarSpan, to_minute
 from bkctl.ui.terminal.human import format_count
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.summary import BackupSummary
+    from bkctl.repository.catalog.entries.summary import BackupSummary
 
 _QUARTERS = 4
 _DAY_MS = 86_400_000

@@ -12,7 +12,7 @@ from bkctl.codec.tso import compose, format_ts, physical_ms
 from bkctl.repository.backup_dir.report import KeyRange, Report
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.br_compat import describe_br_reader, is_own
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.locking.owner import format_time
 from bkctl.ui.reports.keyspaces import print_keyspaces
 from bkctl.ui.reports.lost_rows import damage_lines, report_document
@@ -22,7 +22,7 @@ from bkctl.ui.terminal.rows import Row, print_rows
 from bkctl.user_data import private
 
 if TYPE_CHECKING:
-    from bkctl.repository.catalog.file_stats import FileTotals
+    from bkctl.repository.catalog.entries.file_stats import FileTotals
     from bkctl.repository.read.details import BackupDetails
     from bkctl.ui.terminal.output import Page
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from bkctl.codec.text.size import format_size
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.ui.reports.backups import describe_window, summary_document
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration

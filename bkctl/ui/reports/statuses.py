@@ -11,10 +11,16 @@ from bkctl.codec.text.size import format_size
 from bkctl.codec.tso import physical_ms, to_datetime
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding
-from bkctl.repository.catalog.health import ChainHealth, Condition, LogHealth, Problem, Verified
-from bkctl.repository.catalog.log_comparisons import Extent, LastComparison
-from bkctl.repository.catalog.log_truncation import Truncation
-from bkctl.repository.catalog.summary import BackupFacts
+from bkctl.repository.catalog.entries.summary import BackupFacts
+from bkctl.repository.catalog.logs.log_comparisons import Extent, LastComparison
+from bkctl.repository.catalog.logs.log_truncation import Truncation
+from bkctl.repository.catalog.restorability.health import (
+    ChainHealth,
+    Condition,
+    LogHealth,
+    Problem,
+    Verified,
+)
 from bkctl.ui.terminal import redaction
 from bkctl.ui.terminal.human import format_count, format_duration, format_share
 from bkctl.ui.terminal.output import Page

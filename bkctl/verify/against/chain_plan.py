@@ -23,9 +23,9 @@ from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.keyspace import tidb_prefixes
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.chain_coverage import ChainCoverage
-from bkctl.repository.catalog.file_stats import file_column_family, parse_origin
+from bkctl.repository.catalog.entries.file_stats import file_column_family, parse_origin
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_chain
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import Storage
 from bkctl.tidb.schema.comparable_keys import comparable_keys

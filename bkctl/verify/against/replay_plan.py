@@ -18,9 +18,9 @@ from bkctl.pitr.replay.comparing.replayed_base import ReplayedBase
 from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.repository.read.value_cursor import ChainValues
 from bkctl.storage.base import Storage

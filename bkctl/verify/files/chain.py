@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from bkctl.errors import CorruptionError
 from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
 from bkctl.repository.backupmeta.names import META_NAME
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_chain
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 from bkctl.verify.files.file import Finding
 from bkctl.verify.files.metadata import check_metadata

@@ -43,7 +43,7 @@ from bkctl.repository.backup_dir.own_files import LOG_DATA_FOLDER
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.checks import CheckRecords, log_subject
-from bkctl.repository.catalog.log_backup import (
+from bkctl.repository.catalog.logs.log_backup import (
     BASE,
     METADATA_FOLDER,
     LogRange,

@@ -22,8 +22,8 @@ from bkctl.commands.backup.part_advice import describe_run, recorded_arguments
 from bkctl.commands.export.options import ExportOptions
 from bkctl.commands.framework.command_line import arguments_for
 from bkctl.commands.framework.option_groups import OptionGroup, flattened
-from bkctl.commands.options.doctor import DoctorOptions
-from bkctl.commands.options.topology import AGAINST_CLUSTER
+from bkctl.commands.options.source.doctor import DoctorOptions
+from bkctl.commands.options.source.topology import AGAINST_CLUSTER
 from bkctl.commands.runtime.remedies import doctor_advice
 from bkctl.process.files.access import private_files
 from bkctl.storage.url import parse_storage

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from bkctl.codec.memcomparable import encode
 from bkctl.codec.tso import MAX_TSO, parse_timestamp
 from bkctl.commands.framework import declare as options
-from bkctl.commands.options.key_range import KeyOptions
-from bkctl.commands.options.raw_kv import Raw
-from bkctl.commands.options.region_map import load_region_map
-from bkctl.commands.options.time_range import Window, check_clock
+from bkctl.commands.options.selection.key_range import KeyOptions
+from bkctl.commands.options.selection.raw_kv import Raw
+from bkctl.commands.options.selection.time_range import Window, check_clock
+from bkctl.commands.options.source.region_map import load_region_map
 from bkctl.commands.parsing.keys import KeyFormat, parse_key
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.commands.runtime.job_count import default_jobs

@@ -6,7 +6,7 @@ import inspect
 
 from bkctl.commands.backup.options import BackupOptions
 from bkctl.commands.framework.option_groups import flattened
-from bkctl.commands.options.store import Recovery, SourceAccess
+from bkctl.commands.options.source.store import Recovery, SourceAccess
 from bkctl.store.datadir.raft_log_mode import RaftLogMode
 
 

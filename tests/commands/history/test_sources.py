@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from bkctl.commands.history import sources
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.source.topology import TopologyOptions
 from bkctl.errors import UsageError
 from bkctl.history.model import KeyHistory, Version
 from bkctl.mvcc.format.keys import versioned_key

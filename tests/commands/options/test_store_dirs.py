@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bkctl.commands.options.store import Recovery, SourceAccess
+from bkctl.commands.options.source.store import Recovery, SourceAccess
 from bkctl.errors import UsageError
 from tests.support.console import bkctl
 

@@ -4,7 +4,7 @@ import pickle
 
 import pytest
 
-from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.options.selection.table_filter import table_filter
 from bkctl.errors import UsageError
 from tests.support.console import bkctl
 from tests.tidb.stores import opened

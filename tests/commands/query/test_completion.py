@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.encryption.cipher import METHODS
-from bkctl.commands.options.output_files import SstFiles
+from bkctl.commands.options.stored.output_files import SstFiles
 from tests.support.console import bkctl
 
 PROMPT = b"ready> "

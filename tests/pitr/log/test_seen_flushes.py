@@ -14,7 +14,7 @@ from bkctl.pitr.log.file_times import TimestampRange
 from bkctl.pitr.log.migrations import Migrations
 from bkctl.pitr.log.seen_flushes import Flush, SeenFlushes
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.log_backup import LogRange
+from bkctl.repository.catalog.logs.log_backup import LogRange
 from bkctl.storage.base import DeniedError
 from bkctl.storage.local import LocalStorage
 from bkctl.verify.files import log_backup

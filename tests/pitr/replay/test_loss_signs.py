@@ -15,7 +15,7 @@ from bkctl.keys import ALL_KEYS, NO_KEYS
 from bkctl.pitr.log.backup import open_log
 from bkctl.pitr.replay.evidence.loss_signs import DDL_JOB_TABLE, MOST_RECORDS, SignFinder
 from bkctl.pitr.replay.versions import LogWindow
-from bkctl.repository.catalog.log_backup import list_log_files
+from bkctl.repository.catalog.logs.log_backup import list_log_files
 from bkctl.storage.local import LocalStorage
 from bkctl.tidb.tablecodec import string_key
 from tests.support.br.log_migrations import restore

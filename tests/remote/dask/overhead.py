@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.request import BackupRequest
-from bkctl.commands.options.region_map import load_region_map
+from bkctl.commands.options.source.region_map import load_region_map
 from bkctl.process.events import Listener
 from bkctl.remote.dask.cluster_file import ClusterStore, StoreLocation
 from bkctl.remote.dask.executor import dask_executor

@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 
 from bkctl.backup.pipeline import take_backup
 from bkctl.backup.request import BackupRequest
-from bkctl.commands.options.region_map import load_region_map
+from bkctl.commands.options.source.region_map import load_region_map
 from bkctl.errors import UsageError
 from bkctl.remote.dask.cluster_file import read_cluster
 from bkctl.remote.dask.executor import DaskExecutor

@@ -19,7 +19,7 @@ from bkctl.regions.region import Region, RegionEpoch
 from bkctl.remote.dask.messages import Parcel, Refused
 from bkctl.remote.dask.remote import RemoteSource, difference
 from bkctl.repository.backupmeta.names import MAX_WRITER, backup_file_name
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 from bkctl.source.dispatch.dispatcher import BackupRun, RangeQueue
 from bkctl.source.results import RunResult
 from bkctl.source.worker.messages import RangeDone, RangeStarted, ScanTask

@@ -13,7 +13,7 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from bkctl.commands.options import topology
+from bkctl.commands.options.source import topology
 from bkctl.process.host.priority import NICE
 from bkctl.remote.dask import host_pool
 from bkctl.remote.topology import executor

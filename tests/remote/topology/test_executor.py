@@ -18,7 +18,7 @@ import psutil
 import pytest
 import yaml
 
-from bkctl.commands.options import topology
+from bkctl.commands.options.source import topology
 from bkctl.remote.dask import open_stores
 from bkctl.remote.dask.remote import RemoteAgent
 from bkctl.remote.topology import executor

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from bkctl.clients.pd_http import store_states
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions
 from bkctl.errors import UsageError
 
 TOPOLOGY = """\

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from bkctl.repository.backup_dir.report import KeyRange, StoreSequence
 from bkctl.repository.catalog.chain import Chains
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.retention.policy import RetentionGroup, RetentionPolicy, judge
 from tests.support.repository.schedules import HOUR, START, backup, fulls, ts
 from tests.support.soak import rounds

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from bkctl.repository.backup_dir.pins_tags import Marks
 from bkctl.repository.backup_dir.table_scope import TableScope
 from bkctl.repository.catalog.chain import Chains
-from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.repository.retention.policy import (
     RetentionGroup,
     RetentionPolicy,

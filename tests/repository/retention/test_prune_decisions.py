@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.entries.summary import BackupState
 from bkctl.repository.catalog.listing import read_catalog
-from bkctl.repository.catalog.summary import BackupState
 from bkctl.repository.locking.liveness import is_store_backup_running
 from bkctl.repository.retention import prune
 from bkctl.repository.retention.policy import RetentionPolicy

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.backup.pipeline import take_backup
-from bkctl.commands.options.region_map import load_region_map
+from bkctl.commands.options.source.region_map import load_region_map
 from bkctl.mvcc.format.lock import DecidedLock
 from bkctl.regions.region_map import RegionMap, SkippedRegion
 from bkctl.source.locks import Timeout

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from bkctl.commands.options.region_map import own_regions_loader
+from bkctl.commands.options.source.region_map import own_regions_loader
 from bkctl.keys import KeySet
 from bkctl.mvcc.format.keys import decode_data_key
 from bkctl.process.events import Listener

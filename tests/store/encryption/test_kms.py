@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bkctl.codec.proto import encryptionpb_pb2 as pb
-from bkctl.commands.options.store import SourceAccess
+from bkctl.commands.options.source.store import SourceAccess
 from bkctl.errors import SourceError
 from bkctl.store.encryption.kms import parse_data_key
 from bkctl.store.encryption.master_key import read_data_key

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from msgspec import structs
 
 from bkctl.codec.tso import compose
-from bkctl.repository.catalog.summary import BackupFacts, BackupState, BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupFacts, BackupState, BackupSummary
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
 HOUR = 3600

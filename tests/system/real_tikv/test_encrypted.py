@@ -18,7 +18,7 @@ from msgspec import structs
 from bkctl.backup.pipeline import take_backup
 from bkctl.codec.encryption.cipher import Cipher
 from bkctl.codec.proto import encryptionpb_pb2 as pb
-from bkctl.commands.options.region_map import load_region_map
+from bkctl.commands.options.source.region_map import load_region_map
 from bkctl.errors import BkctlError
 from bkctl.mvcc.format.keys import versioned_key
 from bkctl.sst.write.writer import Compression

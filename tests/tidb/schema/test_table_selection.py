@@ -7,7 +7,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from bkctl.commands.options.table_filter import table_filter
+from bkctl.commands.options.selection.table_filter import table_filter
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.read.table_key_ranges import keys_to_back_up
 from bkctl.tidb.schema.meta_reader import SchemaReader

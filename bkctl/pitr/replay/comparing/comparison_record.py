@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from bkctl.keys import KeyRange, KeySet
 from bkctl.pitr.log.backup import LogBackup
 from bkctl.repository.catalog.checks import CheckRecords
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import Catalog
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.tidb.tablecodec import META_KEYS, TablePart, table_of, table_prefix
 
 

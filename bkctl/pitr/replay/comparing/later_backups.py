@@ -44,9 +44,9 @@ from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.phases import phase
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.chain_reader import ChainReader
 from bkctl.storage.base import DeniedError, Storage
 from bkctl.tidb.schema.meta_reader import TableInfo

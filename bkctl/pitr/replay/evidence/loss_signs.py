@@ -30,7 +30,7 @@ from bkctl.pitr.log.damage import Bounds
 from bkctl.pitr.log.metadata import LogPart
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
-from bkctl.repository.catalog.log_backup import METADATA_FOLDER
+from bkctl.repository.catalog.logs.log_backup import METADATA_FOLDER
 from bkctl.tidb.schema.meta_reader import TableInfo
 from bkctl.tidb.tablecodec import MAX_TABLE_ID, META_KEYS, TablePart, string_key
 

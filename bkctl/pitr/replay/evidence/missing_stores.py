@@ -17,7 +17,7 @@ from bkctl.pitr.replay.evidence.loss_signs import LossSign
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreSequence
 from bkctl.repository.backupmeta.names import REPORT_NAME
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 
 # Two of TiKV's default flush intervals, by which a healthy checkpoint can lag.
 _MOST_LAG = compose(360_000)

@@ -19,8 +19,8 @@ from bkctl.errors import ClusterError, UsageError
 from bkctl.keys import KeyRange, KeySet
 from bkctl.repository.backupmeta.br_compat import FULL
 from bkctl.repository.catalog.chain_coverage import link_of
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import open_backup
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.repository.read.backup_reader import BackupSnapshot
 from bkctl.repository.read.chain_damage import keys_of
 from bkctl.restore.cluster.checks.preflight import Layout, Reader

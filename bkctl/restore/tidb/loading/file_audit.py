@@ -29,7 +29,7 @@ from bkctl.process import bugs
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.hashing_reader import HashingReader
 from bkctl.repository.backupmeta.meta import BackupFile
-from bkctl.repository.catalog.file_stats import file_column_family
+from bkctl.repository.catalog.entries.file_stats import file_column_family
 from bkctl.repository.catalog.loaded_chain import LoadedChain
 from bkctl.repository.read.backup_reader import BackupSnapshot, Encoding, VersionReader, merge_chain
 from bkctl.repository.read.chain_excerpt import ChainExcerpt, ExcerptLayer, reporting_damage

@@ -16,7 +16,7 @@ from bkctl.clients.release import oldest_version
 from bkctl.clients.tikv import StoreClient
 from bkctl.errors import ClusterError, CorruptionError
 from bkctl.repository.catalog.listing import RootBackupDir, root_name
-from bkctl.repository.catalog.log_backup import read_truncation
+from bkctl.repository.catalog.logs.log_backup import read_truncation
 from bkctl.restore.cluster.checkpoint import Checkpoint
 from bkctl.restore.cluster.checks.subscribers import ALL_TABLES, LogTask
 from bkctl.restore.into_log.base_keys import key_obstacle

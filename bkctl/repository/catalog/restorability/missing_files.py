@@ -14,8 +14,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from bkctl.errors import CorruptionError, seen_from
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import open_backup, open_summarized
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
 from bkctl.storage.base import DeniedError, NotFoundError, ObjectInfo, Storage, read_many
 
 _SUFFIX = ".sst"

@@ -9,10 +9,10 @@ from msgspec import Struct
 
 from bkctl.repository.backup_dir.recovery_point import UNKNOWN_TIME
 from bkctl.repository.backupmeta.names import is_backup_name
-from bkctl.repository.catalog.health import ChainHealth, LogHealth
+from bkctl.repository.catalog.entries.summary import BackupState
 from bkctl.repository.catalog.listing import Catalog, open_backup
-from bkctl.repository.catalog.log_backup import LogRange
-from bkctl.repository.catalog.summary import BackupState
+from bkctl.repository.catalog.logs.log_backup import LogRange
+from bkctl.repository.catalog.restorability.health import ChainHealth, LogHealth
 from bkctl.storage.base import Storage
 from bkctl.storage.spec import StorageSpec
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from bkctl.errors import ReadError
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.log_backup import LogRange
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.entries.summary import BackupSummary
+from bkctl.repository.catalog.logs.log_backup import LogRange
 from bkctl.storage.base import DeniedError
 
 _KIND = "last_comparison"

@@ -25,10 +25,10 @@ from bkctl.errors import CorruptionError, DamagedBackupError, UsageError, seen_f
 from bkctl.keys import ALL_KEYS
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.chain_coverage import ChainHole, ChainSoFar
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.missing_files import find_backups_with_missing_files
-from bkctl.repository.catalog.summary import BackupSummary
+from bkctl.repository.catalog.restorability.missing_files import find_backups_with_missing_files
 from bkctl.storage.base import Storage
 
 if TYPE_CHECKING:

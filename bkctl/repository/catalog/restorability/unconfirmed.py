@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bkctl.keys import ALL_KEYS, KeyRange
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.loaded_chain import load_chain
-from bkctl.repository.catalog.summary import BackupSummary
 from bkctl.storage.base import Storage
 
 

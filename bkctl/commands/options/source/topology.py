@@ -12,12 +12,12 @@ from msgspec import structs
 
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.tls import TlsOptions
+from bkctl.commands.options.source.tls import TlsOptions
 from bkctl.errors import UsageError
 from bkctl.ui.terminal import log
 
 if TYPE_CHECKING:
-    from bkctl.commands.options.store import SourceAccess
+    from bkctl.commands.options.source.store import SourceAccess
     from bkctl.remote.dask.host_pool import HostPool
     from bkctl.remote.topology.executor import RemoteCluster, TopologyExecutor
     from bkctl.remote.topology.topology_file import Topology

@@ -6,11 +6,11 @@ from typing import Annotated
 
 from bkctl.commands.framework.declare import option
 from bkctl.commands.framework.option_groups import OptionGroup
-from bkctl.commands.options.region_map import StoreId
-from bkctl.commands.options.repository import STORAGE_URL
-from bkctl.commands.options.store import Dbs, More, SourceAccess
-from bkctl.commands.options.tls import TlsOptions
-from bkctl.commands.options.topology import TopologyOptions
+from bkctl.commands.options.source.region_map import StoreId
+from bkctl.commands.options.source.store import Dbs, More, SourceAccess
+from bkctl.commands.options.source.tls import TlsOptions
+from bkctl.commands.options.source.topology import TopologyOptions
+from bkctl.commands.options.stored.repository import STORAGE_URL
 
 
 class DoctorOptions(OptionGroup, frozen=True):

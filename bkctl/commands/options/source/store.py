@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from bkctl.commands.framework.command_line import KEY_FILE
 from bkctl.commands.framework.declare import WorkDir, is_dry_run, notify, option
 from bkctl.commands.framework.option_groups import COMPARED, OptionGroup
-from bkctl.commands.options.region_map import own_regions_loader, region_map_loader
+from bkctl.commands.options.source.region_map import own_regions_loader, region_map_loader
 from bkctl.commands.parsing.sizes_durations import rate
 from bkctl.errors import UsageError
 from bkctl.process.files.reads import exists, is_dir

@@ -13,7 +13,7 @@ from bkctl.repository.backup_dir.table_scope import TableScope, read_table_scope
 from bkctl.repository.backupmeta.br_compat import backup_start_ts, is_by_br_of_tables
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.backupmeta.schema_message import SchemaEntry
-from bkctl.repository.catalog.file_stats import parse_origin
+from bkctl.repository.catalog.entries.file_stats import parse_origin
 
 _MAX_FAMILIES = 64
 _BUCKETS = 256

@@ -61,11 +61,11 @@ from bkctl.repository.backupmeta.names import (
     REPORT_NAME,
 )
 from bkctl.repository.catalog import cache
-from bkctl.repository.catalog.adoption_id import adoption_id
 from bkctl.repository.catalog.checks import FindingKind, OpenFinding, backup_subject
-from bkctl.repository.catalog.log_backup import read_base_truncation, read_log_range
-from bkctl.repository.catalog.meta_totals import MetaTotals
-from bkctl.repository.catalog.scope import HIDDEN, BackupScope
+from bkctl.repository.catalog.entries.adoption_id import adoption_id
+from bkctl.repository.catalog.entries.meta_totals import MetaTotals
+from bkctl.repository.catalog.entries.scope import HIDDEN, BackupScope
+from bkctl.repository.catalog.logs.log_backup import read_base_truncation, read_log_range
 from bkctl.repository.locking.liveness import is_running
 from bkctl.storage.base import DeniedError, MissingTargetError, ObjectInfo, Storage
 from bkctl.storage.br_repository import is_br_repository

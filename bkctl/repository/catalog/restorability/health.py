@@ -17,6 +17,7 @@ from bkctl.repository.backup_dir.report_confirmation import describe_unconfirmed
 from bkctl.repository.backupmeta.names import PARTS_FOLDER
 from bkctl.repository.catalog.chain import Chains
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, replicas_subject
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.latest import (
     AmbiguousChoiceError,
     replaced_clusters,
@@ -25,12 +26,15 @@ from bkctl.repository.catalog.latest import (
     series_key,
 )
 from bkctl.repository.catalog.listing import Catalog
-from bkctl.repository.catalog.log_backup import LogRange
-from bkctl.repository.catalog.log_comparisons import LastComparison
-from bkctl.repository.catalog.missing_files import find_unreadable_file
-from bkctl.repository.catalog.restore_checks import RestoreChecks, missing_data, partial_refusal
-from bkctl.repository.catalog.summary import BackupState, BackupSummary
-from bkctl.repository.catalog.unconfirmed import backup_with_backlog
+from bkctl.repository.catalog.logs.log_backup import LogRange
+from bkctl.repository.catalog.logs.log_comparisons import LastComparison
+from bkctl.repository.catalog.restorability.missing_files import find_unreadable_file
+from bkctl.repository.catalog.restorability.restore_checks import (
+    RestoreChecks,
+    missing_data,
+    partial_refusal,
+)
+from bkctl.repository.catalog.restorability.unconfirmed import backup_with_backlog
 from bkctl.repository.locking.liveness import is_store_backup_running, working_holder
 from bkctl.repository.locking.lock import of_store
 from bkctl.repository.locking.owner import format_time

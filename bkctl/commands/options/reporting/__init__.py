@@ -1,0 +1,1 @@
+"""Options for a command's output, its log and its hooks."""

@@ -1,0 +1,1 @@
+"""Options that select data: keys, tables, accounts and times."""

@@ -1,0 +1,1 @@
+"""Summarize one directory of a repository."""

@@ -1,0 +1,1 @@
+"""Describe the br log backups in a repository."""

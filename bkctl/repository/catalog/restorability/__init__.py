@@ -1,0 +1,1 @@
+"""Judge what the backups of a repository can restore."""
