@@ -21,6 +21,8 @@ PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md"))]
 _BLOCK = re.compile(r"(?:^<!-- not run: ([^\n]+) -->\n)?^```sh\n(.*?)^```$", re.M | re.S)
 _SHELL_LINE = re.compile(r"^(?:\s*run )?\s*(bkctl [a-z].*)$", re.M)
 _IN_PROSE = re.compile(r"`(bkctl [a-z][^`]*)`")
+_ANYWHERE = re.compile(r"(?:^[\d* ]*|`)bkctl ([^#`\n]*)", re.M)
+_CRON_LINE = re.compile(r"^(?:[\d*]+ ){5}(.*)", re.M)
 
 
 class Block(Struct, frozen=True):
@@ -38,6 +40,23 @@ def blocks_of(page: Path) -> list[Block]:
         Block(text.count("\n", 0, found.start(2)) + 1, found[2], found[1] or "")
         for found in _BLOCK.finditer(text)
     ]
+
+
+def find_command(page: str, pattern: str) -> str:
+    """Return a page's first bkctl command whose arguments start with a match of `pattern`.
+
+    The command can be in a code block, a crontab, a table or a sentence.
+    """
+    text = (ROOT / page).read_text("utf-8").replace("\\\n", "")
+    for arguments in _ANYWHERE.findall(text):
+        if re.match(pattern, arguments):
+            return f"bkctl {arguments.strip()}"
+    raise LookupError(f"{page} has no command that matches {pattern!r}")
+
+
+def cron_commands(text: str) -> list[str]:
+    """Return the command of each crontab line in `text`."""
+    return _CRON_LINE.findall(text)
 
 
 def command_lines(text: str) -> Iterator[list[str]]:

@@ -85,11 +85,21 @@ class Host:
             return next(filter(None, map(self._run, lines)), "")
         return self._run(text)
 
+    def output_of(self, text: str) -> str:
+        """Run commands in a shell, and return their stdout and stderr. All of them must succeed."""
+        shell = self._run_shell(self._here(text))
+        assert shell.returncode == 0, f"{text}\n{shell.stdout}\n{shell.stderr}"
+        return shell.stdout + shell.stderr
+
     def _run(self, text: str) -> str:
         commands = plain_commands(text)
         # --topology needs the home directory, and only another process sees a store's lock.
         if commands and "--topology" not in text and str(self._running) not in text:
             return self._run_here(commands)
+        shell = self._run_shell(text)
+        return f"{shell.stdout}\n{shell.stderr}" if shell.returncode else ""
+
+    def _run_shell(self, text: str) -> subprocess.CompletedProcess[str]:
         kept = {name: text for name, text in os.environ.items() if not name.startswith("BKCTL_")}
         path = f"{self._root / 'bin'}{os.pathsep}{os.environ['PATH']}"
         shell = subprocess.run(
@@ -101,7 +111,7 @@ class Host:
             timeout=300,
         )
         self.warnings += _WARNING.findall(shell.stderr)
-        return f"{shell.stdout}\n{shell.stderr}" if shell.returncode else ""
+        return shell
 
     def _run_here(self, commands: Iterable[Sequence[str]]) -> str:
         """Run bkctl commands in this process, which saves a second each; return as `run` does."""

@@ -20,7 +20,13 @@ TOLD = [
     *(ROOT / "examples" / "nightly").iterdir(),
     *(ROOT / "examples" / "fleet").iterdir(),
 ]
-RUN = [page for page in PAGES if not all(block.why_not for block in blocks_of(page))]
+# test_quick_start.py runs the commands of these pages, and also compares their output.
+_COMPARED = ("README.md", "single-store.md")
+RUN = [
+    page
+    for page in PAGES
+    if page.name not in _COMPARED and not all(block.why_not for block in blocks_of(page))
+]
 
 
 @functools.cache
@@ -68,9 +74,6 @@ def test_the_commands_on_a_page_work_and_warn_only_as_it_shows(page: Path, tmp_p
         for block in blocks_of(page):
             if not block.why_not:
                 assert host.run(block.text) == "", f"in the block of line {block.line}"
-        if page.name == "README.md":
-            (nightly,) = re.findall(r"^\d+ \d+ \* \* \* (.*)$", page.read_text("utf-8"), re.M)
-            assert host.run(nightly) == ""
     shown = {_first_words(each) for each in page.read_text("utf-8").splitlines()}
     unshown = [each for each in host.warnings if _first_words(each) not in shown]
     assert not unshown, "\n".join(unshown)

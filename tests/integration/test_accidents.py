@@ -14,9 +14,9 @@ from types import SimpleNamespace
 import pymysql
 import pytest
 
+from tests.docs.blocks import find_command
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.tools import bkctl, br, run_bkctl
-from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster
 
@@ -100,10 +100,10 @@ def tokens_in(sql, table):
 
 
 def readme_command(cluster, rule):
-    line = re.search(r"(?m)^bkctl (restore --before-drop .*)", (ROOT / "README.md").read_text())[1]
+    line = find_command("README.md", "restore --before-drop").removeprefix("bkctl ")
     own = {
         "shop.orders": rule,
-        "/backups": cluster.home / "backups",
+        "/srv/backups": cluster.home / "backups",
         "/logs": cluster.home / "log",
         "10.0.0.1:2379": cluster.pd,
         "10.0.0.1:4000": cluster.tidb,

@@ -5,7 +5,6 @@ order, and take one cluster through all states.
 """
 
 import json
-import re
 import shlex
 import shutil
 import sys
@@ -13,6 +12,7 @@ import sys
 import pytest
 
 from bkctl.bench import gauge
+from tests.docs.blocks import find_command
 from tests.integration import uneven_workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
@@ -21,14 +21,12 @@ from tests.integration.uneven_workload import LARGE_MAILS, SIZE, SMALL_MAILS
 from tests.support.br.table_rules import TablesArchive
 from tests.support.integration.checksums import checksums
 from tests.support.integration.control_machine import ControlMachine
-from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster
 
 _MOST_MEMORY = 300 << 20
-_README = (ROOT / "README.md").read_text().replace("gcs://bucket/backups", "/srv/backups")
-_CRON_LINE = re.search(r"(?m)^(?:[\d*]+ ){5}(bkctl .*)", _README)[1]
-_DOCTOR = re.search(r"(?m)^bkctl doctor --topology [^#\n]*", _README)[0].strip()
+_CRON_LINE = find_command("README.md", "backup --topology .*--full-every")
+_DOCTOR = find_command("README.md", "doctor --topology")
 _FLUSHES = r'tikv_engine_event_total(?={cf="default",db="kv",type="flush"})'
 _ACCIDENTS = {
     "small rows": f"UPDATE shop.mail SET folder = 1 WHERE id < {SMALL_MAILS}",

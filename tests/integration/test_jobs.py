@@ -9,6 +9,7 @@ import re
 import pytest
 
 from bkctl.clients.sql import SqlClient, SqlServer
+from tests.docs.blocks import find_command
 from tests.integration import workload
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
@@ -54,8 +55,7 @@ def user(release, tmp_path_factory):
 
 def command(user, pattern, target=None, page="README.md"):
     """Return a page's first command that matches, for the `target` cluster or else production."""
-    text = (ROOT / page).read_text().replace("\\\n", "")
-    line = re.search(rf"(?m)^(?:`|[\d* ]*)(bkctl (?={pattern})[^#`\n]*)", text)[1]
+    line = find_command(page, pattern)
     cluster = target or user.cluster
     for old, new in (
         (r"10\.0\.0\.\d:2379", cluster.pd),
@@ -64,7 +64,7 @@ def command(user, pattern, target=None, page="README.md"):
         (r"--log \S+", f"--log {user.cluster.home / 'log'}"),
     ):
         line = re.sub(old, new, line)
-    return line.strip()
+    return line
 
 
 def warnings_in(text):
@@ -211,5 +211,5 @@ def test_a_dead_cluster_is_rescued_after_an_unsafe_recovery(user, staging, relea
     run_healthy(user, report.splitlines()[-1])
     with Cluster(tmp_path, release, Settings(defaults=True)) as new:
         new.start(tidb=False)
-        done = user.run(command(user, r"restore .*--storage \./last", new))
+        done = user.run(command(user, r"restore .*--storage \./last", new, "docs/rescue.md"))
         start_restored(new, done.stdout + done.stderr, truth)

@@ -1,4 +1,4 @@
-"""The README's rescue saves the current rows after PD's unsafe recovery, and its cron line goes on.
+"""A rescue saves the current rows after PD's unsafe recovery, and the README's cron line goes on.
 
 TiKV has its default settings. The survivor has missed a split, so the failed stores' disks have a
 quorum and the higher epoch. The tests run in this order.
@@ -11,6 +11,7 @@ import signal
 
 import pytest
 
+from tests.docs.blocks import find_command
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
 from tests.integration.tools import assert_backup_equals, exported_rows
@@ -24,15 +25,13 @@ from tests.support.integration.unsafe_recovery import (
     lose_two_stores,
     write,
 )
-from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster
 
-_README = (ROOT / "README.md").read_text().replace("gcs://bucket/backups", "/srv/backups")
-_CRON_LINE = re.search(r"(?m)^(?:[\d*]+ ){5}(bkctl .*)", _README)[1]
-_DOCTOR = re.search(r"(?m)^bkctl doctor --topology .*", _README)[0]
-_BACKUP = re.search(r"(?m)^bkctl backup --db '/mnt/.*", _README)[0].replace("/mnt/", "mnt/")
-_RESTORE = re.search(r"(?m)^bkctl restore latest --storage ./last .*", _README)[0]
+_CRON_LINE = find_command("README.md", "backup --topology .*--full-every")
+_DOCTOR = find_command("README.md", "doctor --topology")
+_BACKUP = find_command("docs/rescue.md", "backup --db '/mnt/").replace("/mnt/", "mnt/")
+_RESTORE = find_command("docs/rescue.md", "restore latest --storage ./last --pd")
 _THREE_STORES = Settings(stores=3, defaults=True)
 
 

@@ -1,4 +1,4 @@
-"""After the README's rescue and after `restore --tidb`, 2,000 tables keep their rows and take more.
+"""After the manual's rescue and after `restore --tidb`, 2,000 tables keep their rows and take more.
 
 TiDB does not split a Region off for each table, which would overload a small machine. The tests
 run in this order. To debug them, lower `_TABLES` to 50.
@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.blocks import find_command
 from tests.integration.cluster import Cluster, Settings
 from tests.integration.hosts import hosts_of
 from tests.integration.sql import assert_same_rows
 from tests.support.integration.control_machine import ControlMachine
-from tests.support.oracles import ROOT
 
 pytestmark = pytest.mark.cluster
 
@@ -26,9 +26,8 @@ _WATCHED_SECONDS = 300
 _SECONDS_TO_EXPIRY = 180
 _SETTINGS = Settings(defaults=True, tidb="split-table = false")
 
-_README = (ROOT / "README.md").read_text()
-_DOCTOR = re.search(r"(?m)^bkctl doctor --topology .*", _README)[0]
-_RESCUE = re.search(r"(?m)^bkctl restore latest --storage ./last .*", _README)[0]
+_DOCTOR = find_command("README.md", "doctor --topology")
+_RESCUE = find_command("docs/rescue.md", "restore latest --storage ./last --pd")
 
 _COLUMNS = (
     "label VARCHAR(20) NOT NULL, owner BIGINT, price DECIMAL(10, 2), weight DOUBLE, note TEXT,"

@@ -1,4 +1,4 @@
-"""The tutorial and the README's rescue work as they are typed, on clusters that TiUP deploys.
+"""The tutorial and the rescue guide work as they are typed, on clusters that TiUP deploys.
 
 Only `tiup cluster deploy` is replaced, because the manual has no topology file. The control
 machine starts without bkctl, and the hosts get it from there. The tests run in this order.
@@ -96,9 +96,9 @@ def test_the_rescue_after_all_hosts_have_crashed(lab, prod):
     for host in prod.hosts:
         lab.script("hosts.sh", "boot", host)
     target = Deployment(lab, "new", 1)
-    (doctor,), backup, restore, start, _ = blocks("README.md", "The cluster is dead")
+    (doctor,), backup, restore, start, _ = blocks("docs/rescue.md", "The cluster is dead")
     lab.run(doctor, code=None)  # Its advice depends on how far the servers have restarted.
-    stop = re.search(r"`(tiup cluster stop .*?)`", (ROOT / "README.md").read_text())[1]
+    stop = re.search(r"`(tiup cluster stop .*?)`", (ROOT / "docs/rescue.md").read_text())[1]
     for line in (stop, doctor, *backup, *restore, *start):
         lab.run(line)
     with target.sql() as sql:

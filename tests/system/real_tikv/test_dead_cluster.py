@@ -64,7 +64,7 @@ def test_locks_fail_the_backup_with_no_resolve_locks(stores, tmp_path):
 @pytest.mark.parametrize(
     ("page", "section", "published"),
     some(
-        ("README.md", "The cluster is dead", "last"),
+        ("docs/rescue.md", "The cluster is dead", "last"),
         soak=(
             ("docs/rescue.md", "Save the data", "last"),
             ("docs/rescue.md", "Only one store remains", "rescued"),
