@@ -100,7 +100,7 @@ mutants: $(STAMP)  ## check that the tests catch SAMPLE random changes to the co
 cluster-test: $(STAMP)  ## test against real PD, TiKV, TiDB and br on loopback
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest tests/integration -n 0 -vv -rsf
 
-jobs-test: $(STAMP)  ## take each of the README's jobs through a real cluster with default settings
+jobs-test: $(STAMP)  ## take the nightly backup and the ways back through a real cluster with default settings
 	PYTHONDONTWRITEBYTECODE= $(BIN)/pytest tests/integration/test_jobs.py -n 0 -x -vv -rsf --durations 0
 
 # TIDB is a checkout of TiDB's source. BKCTL_CLUSTER_BIN names the programs; options go in CORPUS.
