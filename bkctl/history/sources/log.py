@@ -52,7 +52,9 @@ from bkctl.pitr.replay.comparing.cross_check import CrossCheck
 from bkctl.pitr.replay.evidence.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.evidence.row_audit import AuditResult, Recent
 from bkctl.pitr.replay.evidence.witnesses import Witness
-from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap
+from bkctl.pitr.replay.gaps import GapFinder
+from bkctl.pitr.replay.log_gap import LogGap
+from bkctl.pitr.replay.logged_tables import LogBaseChain
 from bkctl.pitr.replay.range_passes import RangePasses
 from bkctl.pitr.replay.versions import LogWindow
 from bkctl.process.host.capacity import cores

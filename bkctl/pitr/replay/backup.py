@@ -35,8 +35,10 @@ from bkctl.pitr.replay.comparing.cross_check import CrossCheck
 from bkctl.pitr.replay.cut_tables import check_cut_tables
 from bkctl.pitr.replay.evidence.point_restores import missing_tables, restores_during_base
 from bkctl.pitr.replay.evidence.witnesses import Witness
-from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain, LogGap, describe_table
+from bkctl.pitr.replay.gaps import GapFinder
 from bkctl.pitr.replay.ingested_files import CHANGES, has_placeholders, remake, write_merged
+from bkctl.pitr.replay.log_gap import LogGap, describe_table
+from bkctl.pitr.replay.logged_tables import LogBaseChain
 from bkctl.pitr.replay.range_passes import RangePasses, Replayed, ShowProgress
 from bkctl.pitr.replay.schemas import schema_messages, schemas_after
 from bkctl.pitr.replay.sst_files import BackupFiles

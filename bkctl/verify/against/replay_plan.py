@@ -15,7 +15,8 @@ from bkctl.pitr.replay.backup import LOGGED_KEYS, check_base
 from bkctl.pitr.replay.comparing.backup_pair import is_same_site
 from bkctl.pitr.replay.comparing.comparison import split_by_files
 from bkctl.pitr.replay.comparing.replayed_base import ReplayedBase
-from bkctl.pitr.replay.gaps import GapFinder, LogBaseChain
+from bkctl.pitr.replay.gaps import GapFinder
+from bkctl.pitr.replay.logged_tables import LogBaseChain
 from bkctl.repository.backup_dir.table_scope import keys_of_ids
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.catalog.entries.summary import BackupSummary

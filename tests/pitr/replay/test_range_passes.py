@@ -7,7 +7,7 @@ from bkctl.errors import TempSpaceError
 from bkctl.mvcc.format.keys import decode_ts
 from bkctl.pitr.log import part_index, sorting
 from bkctl.pitr.log.spool import Spool
-from bkctl.pitr.replay import gaps, range_passes
+from bkctl.pitr.replay import logged_tables, range_passes
 from bkctl.pitr.replay.evidence import commit_counts
 from bkctl.process.host.temp_space import objecting
 from tests.pitr.replay.random_logs import changes, replay, write_log
@@ -55,7 +55,7 @@ def test_times_that_are_too_narrow_change_no_result(tmp_path, monkeypatch, seed)
 
 @pytest.mark.parametrize(("method", "is_gap"), [(1, False), (2, True)])
 def test_an_open_ddl_job_is_followed_to_its_end(tmp_path, monkeypatch, method, is_gap):
-    monkeypatch.setattr(gaps, "_LOOK_AHEAD", 5)
+    monkeypatch.setattr(logged_tables, "_LOOK_AHEAD", 5)
     scene, filling = Scene(tmp_path), definition(FULL)
     filling["index_info"][0]["backfill_state"] = 1
     scene.log.meta(b"DB:2", b"Table:%d" % FULL, filling, 20)
