@@ -111,8 +111,9 @@ def test_the_quick_start_has_every_block_of_the_readme_that_can_run() -> None:
 def test_a_single_store_is_backed_up_and_scheduled(tmp_path: Path) -> None:
     with Host(tmp_path) as host:
         assert follow(_SINGLE_STORE, host.output_of).count(": published") == 2
-        into_directory, into_bucket = cron_commands(_SINGLE_STORE)
-        for line in (into_directory, into_bucket):
+        into_directory, into_bucket, *upkeep = cron_commands(_SINGLE_STORE)
+        assert len(upkeep) == 4
+        for line in (into_directory, into_bucket, *upkeep):
             assert host.output_of(line.removeprefix("/usr/local/bin/")) == ""
         for storage in ("/srv/backups", "gcs://bucket/backups"):
             assert "total: 1 complete backup" in host.output_of(f"bkctl list --storage {storage}")

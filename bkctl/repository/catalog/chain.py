@@ -428,7 +428,7 @@ class Chains:
                 f"{self._where}: no backup ends at {ts} ({format_ts(ts)}) or before it; "
                 + (
                     f"the earliest ends at {min(ends)} ({format_ts(min(ends))}), so specify that "
-                    "time or a later one"
+                    "TSO or a later time"
                     if ends
                     else "no backup is complete"
                 )
