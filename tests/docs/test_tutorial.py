@@ -79,7 +79,9 @@ class Reader:
         assert {is_encrypted(each) for each in backups} == {True}
         with Cluster(self._root / "test", version="8.5.7") as target:
             self.follow("Restore it into a test cluster", target.pd_address)
-            assert self.commands == len(_COMMAND.findall(_TEXT))
+            # test_schedule.py runs the commands of the log's section.
+            without_log = _TEXT.replace(_SECTIONS["Add a log backup"], "")
+            assert self.commands == len(_COMMAND.findall(without_log))
             return target.contents()
 
 
