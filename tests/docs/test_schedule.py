@@ -1,4 +1,4 @@
-"""The tutorial's schedule runs with its key, and that of 0.24.0 still runs without one."""
+"""The tutorial's schedule runs with its keys, and that of 0.24.0 still runs without one."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ import pytest
 
 from bkctl.codec.tso import compose
 from examples.tikv_store import TikvStore
-from tests.support.console import bkctl
+from tests.support.br.log_writer import LogWriter
+from tests.support.console import Outcome, bkctl
 from tests.support.oracles import ROOT
-from tests.support.tutorial import create_key, is_encrypted
+from tests.support.tutorial import KEY_SCRIPT, LOG_KEY_SCRIPT, create_key, is_encrypted
+from tests.tidb.made import number, row_key
 
 _OF_0_24_0 = """
 15 1 * * * bkctl backup --topology prod --storage /srv/backups --incremental --full-every 7d --warnings-only
@@ -27,20 +29,36 @@ _CRON_LINE = re.compile(r"(?m)^(?:[\d*]+ ){5}bkctl (.*)")
 _TUTORIAL = (ROOT / "docs/tutorial.md").read_text("utf-8")
 
 
-def run_night(crontab: str, home: Path) -> None:
-    """Commit a key, and run each line on the store's directory, which needs no SSH host."""
+def now() -> int:
+    return compose(int(time.time() * 1000) - 1)
+
+
+def commit_row(home: Path) -> int:
+    """Commit a row whose handle is its start timestamp, and return that timestamp."""
     with TikvStore(home / "store") as store:
         store.set_regions([(2, b"", b"", 1)])
-        ts = compose(int(time.time() * 1000) - 1)
-        store.must_prewrite_put(b"%d" % ts, b"value", b"%d" % ts, ts)
-        store.must_commit(b"%d" % ts, ts, ts + 1)
+        ts = now()
+        key = row_key(100, number(ts))
+        store.must_prewrite_put(key, b"value", key, ts)
+        store.must_commit(key, ts, ts + 1)
+    return ts
+
+
+def run_line(line: str, home: Path) -> Outcome:
+    """Run a line on the store's directory, which needs no SSH host."""
+    local = line.replace("--topology prod --no-against", "")
+    local = local.replace("--topology prod", f"--db {home / 'store'} --jobs 1")
+    words = shlex.split(local.replace("/srv/", f"{home}/"))
+    return bkctl(*words, env={"XDG_CONFIG_HOME": str(home / ".config")})
+
+
+def run_night(crontab: str, home: Path) -> None:
+    """Commit a row, and run each line of the schedule."""
+    commit_row(home)
     lines = _CRON_LINE.findall(crontab)
     assert len(lines) == 5
     for line in lines:
-        local = line.replace("--topology prod --no-against", "")
-        local = local.replace("--topology prod", f"--db {home / 'store'} --jobs 1")
-        words = shlex.split(local.replace("/srv/backups", str(home / "backups")))
-        done = bkctl(*words, env={"XDG_CONFIG_HOME": str(home / ".config")})
+        done = run_line(line, home)
         assert (done.code, done.stdout + done.stderr) == (0, ""), line
 
 
@@ -65,10 +83,35 @@ def test_the_key_applies_to_every_line(tmp_path: Path) -> None:
     assert backups_in(tmp_path) == [("full", True), ("incr", True)]
 
 
-def test_the_key_is_private_and_never_replaced(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("at_once")
+def test_the_lines_of_the_log_find_its_key(tmp_path: Path) -> None:
     create_key(tmp_path)
-    file = tmp_path / "backup.key"
-    key = file.read_text()
-    with pytest.raises(subprocess.CalledProcessError):
-        create_key(tmp_path)
-    assert (file.read_text(), file.stat().st_mode & 0o777) == (key, 0o600)
+    with (tmp_path / "bkctl.toml").open("a") as settings:
+        settings.write("[prune]\nkeep-daily = 7\n")  # The log's key must not land in this table.
+    create_key(tmp_path, LOG_KEY_SCRIPT)
+    key = bytes.fromhex((tmp_path / "log.key").read_text())
+    # Without PD, the recovery point of a backup is two minutes old, and the log must reach it.
+    log = LogWriter(tmp_path / "log", now() - compose(600_000), key=key)
+    ts = commit_row(tmp_path)
+    log.without_filter().put(row_key(100, number(ts)), b"value", ts, ts + 1)
+    section = _TUTORIAL.partition("\n## Add a log backup\n")[2].partition("\n## ")[0]
+    backup, status, check, truncation = re.findall(r"(?m)^[\d* ]*bkctl (\w+ --.*)", section)
+    assert run_line(backup, tmp_path).code == 0
+    log.finish(now())
+    done = run_line(check, tmp_path)
+    assert (done.code, done.stdout + done.stderr) == (0, "")
+    assert run_line(status, tmp_path).code == 0
+    assert "br log truncate --until" in run_line(truncation, tmp_path).stdout
+    without_key = run_line(f"{check} --ignore-setting log.crypter.key-file", tmp_path)
+    assert "--log.crypter.key-file" in without_key.stderr
+    run_night(_TUTORIAL, tmp_path)
+
+
+def test_the_keys_are_private_and_never_replaced(tmp_path: Path) -> None:
+    for name, script in ("backup.key", KEY_SCRIPT), ("log.key", LOG_KEY_SCRIPT):
+        create_key(tmp_path, script)
+        files = tmp_path / name, tmp_path / "bkctl.toml"
+        before = [(each.read_text(), 0o600) for each in files]
+        with pytest.raises(subprocess.CalledProcessError):
+            create_key(tmp_path, script)
+        assert [(each.read_text(), each.stat().st_mode & 0o777) for each in files] == before
