@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from bkctl.errors import StorageError, UsageError
 from bkctl.repository.backupmeta.authenticated_meta import Trust
-from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary, Claim
+from bkctl.repository.catalog.entries.claim import Claim
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.storage.base import NotFoundError
 from bkctl.verdict.decision import Verdict

@@ -25,7 +25,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backupmeta.meta import BackupFile
 from bkctl.repository.backupmeta.names import LOCK_NAME
-from bkctl.repository.catalog.entries.summary import Claim, parse_claim
+from bkctl.repository.catalog.entries.claim import Claim, parse_claim
 from bkctl.repository.locking.owner import this_process
 from bkctl.storage.base import Storage, map_concurrently
 

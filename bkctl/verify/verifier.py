@@ -40,7 +40,8 @@ from bkctl.repository.catalog.checks import (
     log_subject,
 )
 from bkctl.repository.catalog.entries.adoption_id import adoption_id
-from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary, summarize
+from bkctl.repository.catalog.entries.summarize import summarize
+from bkctl.repository.catalog.entries.summary import BackupState, BackupSummary
 from bkctl.repository.catalog.latest import series_key
 from bkctl.repository.catalog.listing import (
     Catalog,

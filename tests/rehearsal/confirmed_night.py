@@ -28,7 +28,7 @@ from bkctl.keys import ALL_KEYS
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
-from bkctl.repository.catalog.entries.summary import summarize
+from bkctl.repository.catalog.entries.summarize import summarize
 from bkctl.repository.read.base_chain import load_base_chain
 from bkctl.storage.url import open_storage, parse_storage
 from tests.rehearsal.data import Tables, region_bounds

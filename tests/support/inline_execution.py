@@ -29,7 +29,7 @@ from bkctl.process.workers.helper import Helper
 from bkctl.process.workers.pool import Emitted, JobDone, PoolEvent, WorkerPool
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import META_NAME, REPORT_NAME
-from bkctl.repository.catalog.entries import summary
+from bkctl.repository.catalog.entries import summarize
 from bkctl.store.snapshot import snapshot as view
 from tests.support.soak import IS_SOAK
 
@@ -62,7 +62,7 @@ def inline() -> Iterator[None]:
         _replace(patch, {Helper: _Helper, WorkerPool: _Pool, Threads: _Threads})
         patch.setattr(view, "is_open", IN_USE.__contains__)
         patch.setattr(BackupDir, "read_report", _once(BackupDir.read_report, REPORT_NAME))
-        patch.setattr(summary, "_read_figures", _once(summary._read_figures, META_NAME))
+        patch.setattr(summarize, "_read_figures", _once(summarize._read_figures, META_NAME))
         yield
 
 

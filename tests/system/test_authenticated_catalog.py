@@ -12,7 +12,7 @@ import pytest
 from bkctl.codec.encryption.cipher import Cipher
 from bkctl.repository.catalog import cache
 from bkctl.repository.catalog.checks import CheckRecords
-from bkctl.repository.catalog.entries import summary
+from bkctl.repository.catalog.entries import summarize
 from bkctl.storage.local import LocalStorage
 from tests.support.console import bkctl
 from tests.support.system.encrypted_site import KEY, EncryptedSite
@@ -268,15 +268,15 @@ def test_a_stopped_job_is_not_taken_for_a_rotation_of_its_key(tmp_path):
 @pytest.fixture
 def large(monkeypatch):
     """Treat all metadata as large, and return the names of the backups that are read in full."""
-    read, totals = set(), summary.MetaTotals
+    read, totals = set(), summarize.MetaTotals
 
     def recording(backup_dir):
         read.add(backup_dir.name)
         return totals(backup_dir)
 
     monkeypatch.setattr(cache, "_MIN_METADATA_BYTES", 0)
-    monkeypatch.setattr(summary, "_LARGE_REPORT", 0)
-    monkeypatch.setattr(summary, "MetaTotals", recording)
+    monkeypatch.setattr(summarize, "_LARGE_REPORT", 0)
+    monkeypatch.setattr(summarize, "MetaTotals", recording)
     return read
 
 

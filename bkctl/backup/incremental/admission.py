@@ -28,7 +28,8 @@ from bkctl.errors import CorruptionError, StorageError, UsageError
 from bkctl.process.files.reads import retried
 from bkctl.repository.catalog.checks import CheckRecords
 from bkctl.repository.catalog.clones import cloned_clusters, has_lapsed, has_taken_over, is_marked
-from bkctl.repository.catalog.entries.summary import MAX_CLOCK_SKEW, BackupSummary, StoreSite
+from bkctl.repository.catalog.entries.claim import StoreSite
+from bkctl.repository.catalog.entries.summary import MAX_CLOCK_SKEW, BackupSummary
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.loaded_chain import load_chain
 from bkctl.source.store_identity import advertised_address

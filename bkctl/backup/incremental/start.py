@@ -18,7 +18,7 @@ from bkctl.backup.plaintext import (
 from bkctl.backup.request import BackupRequest
 from bkctl.mvcc.entries.raw_digest import ContentHash
 from bkctl.repository.backup_dir.directory import BackupDir
-from bkctl.repository.catalog.entries.summary import join_rules, settings_in
+from bkctl.repository.catalog.entries.claim import join_rules, settings_in
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.model.scope import Scope

@@ -28,7 +28,7 @@ from bkctl.raft.replayed_store import RaftSource
 from bkctl.raft.replica_selection import CandidateStore
 from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.repository.backupmeta.names import PART_SETTING, default_backup_name
-from bkctl.repository.catalog.entries.summary import settings_in
+from bkctl.repository.catalog.entries.claim import settings_in
 from bkctl.source.checkpoints import claim_info
 from bkctl.source.consistent_end import latest_consistent_ts, too_recent_error
 from bkctl.source.gc_check import protect_from_gc

@@ -48,7 +48,7 @@ from bkctl.repository.backup_dir.report import KeyRange, RangeCounts, RangeError
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING
 from bkctl.repository.catalog.chain_coverage import taken_in_full
-from bkctl.repository.catalog.entries.summary import join_rules
+from bkctl.repository.catalog.entries.claim import join_rules
 from bkctl.repository.locking.lock import RepositoryLock, repository_lock
 from bkctl.source.model.base import BaseBackup
 from bkctl.source.outcome import uncovered_to_errors

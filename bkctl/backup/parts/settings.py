@@ -15,7 +15,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.backup_dir.sealed_claim import run_id_in
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, PART_SETTING
-from bkctl.repository.catalog.entries.summary import parse_claim, settings_in
+from bkctl.repository.catalog.entries.claim import parse_claim, settings_in
 from bkctl.source.model.scope import Scope
 from bkctl.storage.base import DeniedError
 from bkctl.store.datadir.store_ident import has_plain_keys

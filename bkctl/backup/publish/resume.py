@@ -19,7 +19,7 @@ from bkctl.repository.backup_dir.report import StoreLineage
 from bkctl.repository.backup_dir.sealed_claim import run_id_in, seal_claim
 from bkctl.repository.backupmeta.covered_keys import UncoveredKeys
 from bkctl.repository.backupmeta.names import KEY_CHECK_SETTING, LOCK_NAME
-from bkctl.repository.catalog.entries.summary import parse_claim, settings_in
+from bkctl.repository.catalog.entries.claim import parse_claim, settings_in
 from bkctl.source.checkpoints import is_of_any_base
 from bkctl.source.model.scope import Scope
 from bkctl.source.planning_steps import digest_of_keys

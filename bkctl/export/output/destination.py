@@ -23,7 +23,7 @@ from bkctl.regions.plan import BackupRange
 from bkctl.repository.backup_dir.checkpoint import FinishedRange, remove_checkpoints
 from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME
-from bkctl.repository.catalog.entries.summary import settings_in
+from bkctl.repository.catalog.entries.claim import settings_in
 from bkctl.repository.locking.lock import Lockable, RepositoryLock, repository_lock
 from bkctl.repository.locking.owner import parse_holder
 from bkctl.source.checkpoints import claim_info, keep_finished

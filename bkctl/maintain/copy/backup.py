@@ -26,7 +26,8 @@ from bkctl.repository.backup_dir.directory import FILES_NAME, FULL_REPORT_NAME, 
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME
-from bkctl.repository.catalog.entries.summary import Claim, cache_summary, parse_claim, settings_in
+from bkctl.repository.catalog.entries.claim import Claim, parse_claim, settings_in
+from bkctl.repository.catalog.entries.summarize import cache_summary
 from bkctl.repository.locking.owner import this_process
 from bkctl.repository.retention.base_locks import retain_bases
 from bkctl.storage.base import (

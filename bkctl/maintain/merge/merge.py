@@ -42,7 +42,7 @@ from bkctl.repository.backup_dir.sealed_claim import seal_claim
 from bkctl.repository.backupmeta.covered_keys import ContentDigest, CoveredKeys, UncoveredKeys
 from bkctl.repository.backupmeta.meta import BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import check_new_name, default_backup_name
-from bkctl.repository.catalog.entries.summary import cache_summary
+from bkctl.repository.catalog.entries.summarize import cache_summary
 from bkctl.repository.catalog.new_entry import with_catalog_fields
 from bkctl.repository.catalog.restorability.unconfirmed import backup_with_backlog, load_backlog
 from bkctl.repository.locking.lock import repository_lock

@@ -18,7 +18,8 @@ from statistics import median_low
 from msgspec.structs import replace
 
 from bkctl.codec.tso import compose
-from bkctl.repository.catalog.entries.summary import BackupSummary, StoreSite
+from bkctl.repository.catalog.entries.claim import StoreSite
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.latest import series_key
 
 _RUNS_OF_A_SUCCESSOR = 3

@@ -36,13 +36,12 @@ from bkctl.repository.catalog.cache import remove_unused
 from bkctl.repository.catalog.chain import Chains, check_has_snapshot
 from bkctl.repository.catalog.checks import CheckRecords, FindingKind, OpenFinding, same_backupmeta
 from bkctl.repository.catalog.clones import has_taken_over, is_marked, with_clones_marked
+from bkctl.repository.catalog.entries.summarize import summarize, summarize_unreadable
 from bkctl.repository.catalog.entries.summary import (
     BackupFacts,
     BackupState,
     BackupSummary,
     damaged,
-    summarize,
-    summarize_unreadable,
 )
 from bkctl.repository.catalog.latest import (
     cluster_warnings,

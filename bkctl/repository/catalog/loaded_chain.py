@@ -26,7 +26,8 @@ from bkctl.repository.catalog.chain_coverage import (
     chain_coverage,
     link_of,
 )
-from bkctl.repository.catalog.entries.summary import BackupSummary, summarize
+from bkctl.repository.catalog.entries.summarize import summarize
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import open_backup
 from bkctl.storage.base import Storage, read_many
 

@@ -12,8 +12,10 @@ from bkctl.errors import CorruptionError, UsageError
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.catalog.adoption import record_adoptions, unauthenticated_in
 from bkctl.repository.catalog.chain_coverage import link_of
+from bkctl.repository.catalog.entries.claim import parse_claim
 from bkctl.repository.catalog.entries.scope import BackupScope, series_id
-from bkctl.repository.catalog.entries.summary import BackupSummary, parse_claim, scope_of_run
+from bkctl.repository.catalog.entries.summarize import scope_of_run
+from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.listing import Catalog, read_catalog
 from bkctl.repository.catalog.restorability.restore_checks import RestoreChecks
 from bkctl.storage.base import DeniedError, NoSpaceError, NotFoundError

@@ -30,7 +30,7 @@ from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backupmeta.br_compat import is_by_br_of_tables
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys, KeyReasons
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupMeta
-from bkctl.repository.catalog.entries.summary import parse_claim
+from bkctl.repository.catalog.entries.claim import parse_claim
 from bkctl.repository.read.table_key_ranges import tables_named_in
 from bkctl.source.model.request import RegionMapLoader, SourceRequest
 from bkctl.source.model.scope import Scope

@@ -18,7 +18,7 @@ from bkctl.repository.backup_dir import directory
 from bkctl.repository.backup_dir.directory import BackupDir, BackupEntry, StoredMeta, list_backups
 from bkctl.repository.backup_dir.report import RangeCounts, Report
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
-from bkctl.repository.catalog.entries.summary import parse_claim
+from bkctl.repository.catalog.entries.claim import parse_claim
 from bkctl.storage.local import LocalStorage
 from bkctl.storage.noop import NoopStorage
 

@@ -13,7 +13,8 @@ from msgspec import structs
 from bkctl.errors import UsageError
 from bkctl.repository.backup_dir.report import KeyRange
 from bkctl.repository.catalog.chain import ChainNode
-from bkctl.repository.catalog.entries.summary import BackupFacts, BackupState, BackupSummary, Claim
+from bkctl.repository.catalog.entries.claim import Claim
+from bkctl.repository.catalog.entries.summary import BackupFacts, BackupState, BackupSummary
 from bkctl.repository.catalog.listing import Catalog
 from bkctl.storage.base import DeniedError
 

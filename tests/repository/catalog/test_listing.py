@@ -13,6 +13,7 @@ from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.report import KeyRange, RangeError
 from bkctl.repository.backupmeta.covered_keys import CoveredKeys
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
+from bkctl.repository.catalog.entries.claim import Claim, parse_claim
 from bkctl.repository.catalog.entries.file_stats import (
     FileOrigin,
     file_column_family,
@@ -20,7 +21,7 @@ from bkctl.repository.catalog.entries.file_stats import (
     total_by_family,
     total_by_region,
 )
-from bkctl.repository.catalog.entries.summary import BackupState, Claim, parse_claim
+from bkctl.repository.catalog.entries.summary import BackupState
 from bkctl.repository.catalog.listing import open_backup, read_catalog, root_name
 from bkctl.repository.read.details import inspect_backup
 from bkctl.storage.local import LocalStorage
