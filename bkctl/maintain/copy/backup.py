@@ -22,7 +22,8 @@ from bkctl.codec.crc32c import crc32c
 from bkctl.errors import CancelledError, StorageError, UsageError
 from bkctl.process.files.access import FILE_MODE
 from bkctl.process.folders import temp_file_failure
-from bkctl.repository.backup_dir.directory import FILES_NAME, FULL_REPORT_NAME, BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.stored_backup import FILES_NAME, FULL_REPORT_NAME
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.names import LOCK_NAME, META_NAME, REPORT_NAME, TAGS_NAME

@@ -10,7 +10,8 @@ from types import MappingProxyType
 from msgspec import Struct
 
 from bkctl.errors import OutageError, ReadError, UsageError
-from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.stored_backup import FULL_REPORT_NAME
 from bkctl.repository.backupmeta.names import LATEST, META_NAME, REPORT_NAME
 from bkctl.repository.catalog.checks import FindingKind
 from bkctl.repository.catalog.clones import is_marked

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 from bkctl.errors import CorruptionError, DamagedBackupError
 from bkctl.keys import KeySet
 from bkctl.regions.keyspace import Keyspace, merge_keyspaces
-from bkctl.repository.backup_dir.directory import BackupDir, StoredMeta
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.encryption import check_key
 from bkctl.repository.backup_dir.report import Report
+from bkctl.repository.backup_dir.stored_backup import StoredMeta
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError
 from bkctl.repository.backupmeta.meta import BackupMeta

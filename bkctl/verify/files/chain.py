@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from bkctl.errors import CorruptionError
-from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.stored_backup import FULL_REPORT_NAME
 from bkctl.repository.backupmeta.names import META_NAME
 from bkctl.repository.catalog.entries.summary import BackupSummary
 from bkctl.repository.catalog.loaded_chain import LoadedBackup, LoadedChain, load_chain

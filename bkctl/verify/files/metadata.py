@@ -12,15 +12,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec import Struct
 
 from bkctl.errors import CorruptionError, seen_from
-from bkctl.repository.backup_dir.directory import (
-    FILES_NAME,
-    FULL_REPORT_NAME,
-    BackupDir,
-    StoredMeta,
-)
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.misplaced_files import describe_misplaced, find_misplaced_files
 from bkctl.repository.backup_dir.report import Report
 from bkctl.repository.backup_dir.schema_entries import schema_entries
+from bkctl.repository.backup_dir.stored_backup import FILES_NAME, FULL_REPORT_NAME, StoredMeta
 from bkctl.repository.backupmeta.authenticated_meta import Trust
 from bkctl.repository.backupmeta.meta import ANY_TIME, BackupFile, BackupMeta, RawRange
 from bkctl.repository.backupmeta.names import (

@@ -15,9 +15,10 @@ from bkctl.maintain.copy import copy as copying
 from bkctl.maintain.copy.copy import CopyResult, copy, plan_copy
 from bkctl.maintain.copy.plan import CopyRequest
 from bkctl.maintain.fetch.progress import FetchProgress
-from bkctl.repository.backup_dir.directory import DELETED_FIELD, BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.pins_tags import Marks, change_marks
 from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backup_dir.sealed_claim import DELETED_FIELD
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta
 from bkctl.repository.catalog.listing import read_catalog
 from bkctl.storage.base import Storage

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from bkctl.codec.encryption.cipher import random_cipher
 from bkctl.codec.proto import backup_pb2
 from bkctl.errors import CorruptionError, StorageError, UsageError
-from bkctl.repository.backup_dir import directory
-from bkctl.repository.backup_dir.directory import BackupDir, BackupEntry, StoredMeta, list_backups
+from bkctl.repository.backup_dir import directory, stored_backup
+from bkctl.repository.backup_dir.directory import BackupDir, BackupEntry, list_backups
 from bkctl.repository.backup_dir.report import RangeCounts, Report
+from bkctl.repository.backup_dir.stored_backup import StoredMeta
 from bkctl.repository.backupmeta.meta import BackupFile, BackupMeta, encode_meta
 from bkctl.repository.catalog.entries.claim import parse_claim
 from bkctl.storage.local import LocalStorage
@@ -315,10 +316,10 @@ def test_the_list_distinguishes_finished_and_unfinished_backups(
         return info.modified
 
     assert list_backups(storage) == [
-        BackupEntry("a-begun", False, True, modified("a-begun/backup.lock")),
-        BackupEntry("b-whole", True, True, modified("b-whole/backupmeta")),
-        BackupEntry("c-of-br", True, False, modified("c-of-br/backupmeta")),
-        BackupEntry("d-other", False, False, 0.0),
+        BackupEntry("a-begun", False, modified("a-begun/backup.lock")),
+        BackupEntry("b-whole", True, modified("b-whole/backupmeta")),
+        BackupEntry("c-of-br", True, modified("c-of-br/backupmeta")),
+        BackupEntry("d-other", False, 0.0),
     ]
 
 
@@ -428,7 +429,7 @@ def test_metadata_is_decoded_with_its_indexes_before_it_is_published(
     read_meta = mock.Mock(return_value=meta_of())
     monkeypatch.setattr(directory, "read_meta", read_meta)
     monkeypatch.setattr(storage, "meta_cipher", cipher)
-    monkeypatch.setattr(directory, "decrypt_meta", lambda stored, own: own is cipher and stored)
+    monkeypatch.setattr(stored_backup, "decrypt_meta", lambda stored, own: own is cipher and stored)
     if is_copy:
         backup_dir.publish_copy(b"encrypted", lambda: None)
     else:

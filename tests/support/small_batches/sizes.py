@@ -183,8 +183,8 @@ raft.raft_log.batches.batch_blocks _ITEM_BYTES
 raft.raft_log.batches.batch_search _WINDOW
 raft.raft_log.rocksdb_wal _CHUNK_BYTES
 regions.json_stream _ENCODING_BYTES
-repository.backup_dir.directory _SCHEMA_HEAD_BYTES
 repository.backup_dir.report_file _END_BYTES
+repository.backup_dir.stored_backup _SCHEMA_HEAD_BYTES
 repository.catalog.cache _MIN_METADATA_BYTES _TAIL_BYTES
 restore.into_log.task_storage _MOST_META_BYTES
 restore.tidb.complete_tables MOST_ANALYZED_BYTES

@@ -32,12 +32,13 @@ from bkctl.errors import (
     seen_from,
 )
 from bkctl.keys import ALL_KEYS, KeySet
-from bkctl.repository.backup_dir.directory import FULL_REPORT_NAME, BackupDir
+from bkctl.repository.backup_dir.directory import BackupDir
 from bkctl.repository.backup_dir.pins_tags import NO_MARKS, UNREADABLE, read_marks
 from bkctl.repository.backup_dir.recovery_point import infer_recovery_point
 from bkctl.repository.backup_dir.report import MODES, KeyRange, Report
 from bkctl.repository.backup_dir.report_confirmation import Confirmation
 from bkctl.repository.backup_dir.report_file import SEALED_FIELD
+from bkctl.repository.backup_dir.stored_backup import FULL_REPORT_NAME
 from bkctl.repository.backupmeta.authenticated_meta import ForgedError, Trust
 from bkctl.repository.backupmeta.br_compat import detect_layout, is_own, least_br
 from bkctl.repository.backupmeta.encrypted_meta import EncryptedMetaError, key_problem
