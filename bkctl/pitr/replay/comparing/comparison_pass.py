@@ -1,4 +1,7 @@
-"""Compare a spooled log with a later backup by key range, in worker processes."""
+"""Compare a spooled log with a later backup by key range, in worker processes.
+
+`verify` has its own job, which needs no spool, can run on other hosts, and reports damage.
+"""
 
 from __future__ import annotations
 
