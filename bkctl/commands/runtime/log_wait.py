@@ -11,9 +11,11 @@ from time import sleep, time
 from typing import TYPE_CHECKING
 
 from bkctl.codec.tso import describe_ts, fit_end, format_ts, physical_ms
+from bkctl.commands.runtime.verdict import current_verdict
 from bkctl.errors import Advice, UsageError
 from bkctl.process import phases, progress
 from bkctl.ui.terminal import log
+from bkctl.verdict.kinds import Flag
 
 if TYPE_CHECKING:
     from bkctl.commands.options.stored.log_backup import LogOptions
@@ -33,7 +35,8 @@ def wait_for_log(
     """Wait until the log reaches `ts`, if that time is recent. Raise UsageError if it does not.
 
     `parameter` names the command's parameter for `ts`, or is "" if no earlier value would help.
-    A time that is long ago or in the future is left to the reader of the log to check.
+    A time that is long ago or in the future is left to the reader of the log to check. So is one
+    that only the files of a new log reach, if its first checkpoint does not come.
     """
     from bkctl.pitr.log.backup import open_log
     from bkctl.storage.url import open_storage
@@ -46,13 +49,15 @@ def wait_for_log(
         if _reaches(found, ts) or (found.range.lacks_checkpoint and not found.range.is_new(time())):
             return
         if state := _idle_state(found, pd, tls):
-            raise _refusal(found, ts, parameter, f"Its task is {state}, so it does not advance")
+            _require_files(found, ts, parameter, f"Its task is {state}, so it does not advance")
+            return
         if (left := _seconds_left(found, started_at)) > 0:
+            way_out = "add --skip-damaged" if _files_reach(found, ts) else "specify that time"
             log.info(
                 "notice",
                 f"the log backup ends at {describe_ts(found.range.end_ts)}; waiting for its next "
                 f"flush, which is due within {math.ceil(left)} s. To force it, run: {_FLUSH}. If "
-                "the task or its cluster has stopped, interrupt this, and specify that time",
+                f"the task or its cluster has stopped, interrupt this, and {way_out}",
             )
         with phases.phase(f"waiting for the log backup to reach {format_ts(ts)}"):
             while _seconds_left(found, started_at) > 0:
@@ -65,17 +70,21 @@ def wait_for_log(
         f"No flush has brought that time within {_MOST_LAG_SECONDS // 60} minutes. If br log "
         f"status shows that the task is running, force one with {_FLUSH}, and repeat this command"
     )
-    raise _refusal(found, ts, parameter, why)
+    _require_files(found, ts, parameter, why)
 
 
 def _seconds(ts: int) -> float:
     return physical_ms(ts) / 1000
 
 
+def _files_reach(found: LogBackup, ts: int) -> bool:
+    return fit_end(ts, found.range.end_ts) <= found.range.end_ts
+
+
 def _reaches(found: LogBackup, ts: int) -> bool:
-    """Return whether the checkpoint is at `ts`. A task writes its first one after a flush."""
-    end_ts = found.range.end_ts
-    return fit_end(ts, end_ts) <= end_ts and not found.range.lacks_checkpoint
+    """Return whether the log can be read at `ts`. Only --skip-damaged needs no checkpoint."""
+    is_readable = not found.range.lacks_checkpoint or current_verdict().allows(Flag.SKIP_DAMAGED)
+    return is_readable and _files_reach(found, ts)
 
 
 def _seconds_left(found: LogBackup, started_at: float) -> float:
@@ -96,10 +105,12 @@ def _idle_state(found: LogBackup, endpoints: str | None, tls: Tls | None) -> str
         return read_idle_state(pd, found.task_start_ts, found.range.end_ts)
 
 
-def _refusal(found: LogBackup, ts: int, parameter: str, why: str) -> UsageError:
+def _require_files(found: LogBackup, ts: int, parameter: str, why: str) -> None:
+    if _files_reach(found, ts):
+        return
     error = UsageError(
         f"{found.where}: the log backup does not reach to {describe_ts(ts)}; it covers "
         f"{found.range.describe()}. {why}"
     )
     earlier = Advice("To do without the later commits", {parameter: found.range.end_ts})
-    return error.advising(earlier) if parameter else error
+    raise error.advising(earlier) if parameter else error

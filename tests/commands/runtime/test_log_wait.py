@@ -16,6 +16,7 @@ from tests.support.br.table_backups import row_key
 from tests.support.console import bkctl
 from tests.support.fake_cluster.cluster import Cluster
 from tests.support.pitr.scenes import PLAIN, Scene
+from tests.support.pitr.ways_out import follow
 
 pytestmark = pytest.mark.usefixtures("one_process")
 
@@ -56,14 +57,45 @@ def test_the_next_flush_is_awaited(site, words):
     assert "waiting" not in again.stderr
 
 
-def test_the_first_checkpoint_is_awaited_after_the_first_flush(site):
-    folder, site.flushes_at = site.scene.log.folder, 40
+def flush_without_checkpoint(site):
+    folder = site.scene.log.folder
     shutil.rmtree(folder / "v1/global_checkpoint")
     (meta,) = folder.glob("v1/backupmeta/*")
     meta.rename(meta.with_stem(f"{WANTED}-{uuid.UUID(int=1)}"))
+
+
+def test_the_first_checkpoint_is_awaited_after_the_first_flush(site):
+    flush_without_checkpoint(site)
+    site.flushes_at = 40
     done = bkctl(*GET, WANTED, *site.source)
     assert (site.now, "has no checkpoint" in done.stderr) == (42, False)
     assert done.code in (0, 8), done.stderr
+
+
+@pytest.mark.parametrize("command", ["get", "changes", "undo", "export", "restore"])
+def test_skip_damaged_does_not_wait_for_the_first_checkpoint(site, tmp_path, command):
+    flush_without_checkpoint(site)
+    others = command, "--to", tmp_path / "out", "--at"
+    words = {"get": GET, "changes": CHANGES, "undo": UNDO}.get(command, others)
+    done = bkctl(*words, WANTED, *site.source, "--skip-damaged")
+    assert (done.code, site.now) == (8, 30), done.stderr
+    assert "has no checkpoint" in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(("state", "ends_at"), [("", 321), ("stopped", 30)])
+def test_a_task_that_stops_before_its_first_checkpoint_is_read(site, monkeypatch, state, ends_at):
+    flush_without_checkpoint(site)
+    monkeypatch.setattr(log_wait, "_idle_state", lambda *_: state)
+    refused = bkctl(*GET, WANTED, *site.source, "--json")
+    assert ("and add --skip-damaged" in refused.stderr) == (not state)
+    assert follow(refused, 5).document["value"]
+    assert site.now == ends_at
+
+
+def test_skip_damaged_refuses_a_time_after_the_files_of_a_new_log(site):
+    flush_without_checkpoint(site)
+    done = bkctl(*GET, compose(25_000), *site.source, "--skip-damaged")
+    assert (done.code, f"--at {WANTED}" in done.stderr) == (2, True), done.stderr
 
 
 @pytest.mark.parametrize(("now", "ends_at"), [(300, 312), (315, 315)])
