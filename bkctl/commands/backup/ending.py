@@ -53,6 +53,9 @@ def _admit_missing_base(report: Report, repository: StorageSpec, ends_by_clock: 
     # It can continue a backup that it does not name, such as one of br.
     if not (catalog and own and published and (problem := catalog.chains.base_problem(own))):
         return
+    ending = {e.facts.window: n for n, e in published.items() if e.facts.end_ts == report.start_ts}
+    if ending and not ending.keys() & {own.facts.window, None}:
+        problem += f"; {min(ending.values())} ends at --start-ts, but has another key range"
     values = {"start_ts": 0, "name": None, "resume": None}
     advice = Advice("", values | ({"end_ts": None} if ends_by_clock else {}))
     command = advised_command(get_current_context(), advice)

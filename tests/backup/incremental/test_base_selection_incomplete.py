@@ -152,9 +152,17 @@ def test_incremental_backup_without_a_base_cannot_be_restored(site: Site) -> Non
     done = site.back_up("orphan", 6, "--start-ts", at(3.5))
     assert done.code == 8
     assert "no complete backup of this data ends at --start-ts" in done.stderr
+    assert "key range" not in done.stderr
     assert site.run("restore", "orphan", "--to", site.store.with_name("out")).code != 0
     assert site.back_up("next", 7, "--incremental").code == 0
     assert chain_shows(site.repository, "next") == store_shows(site.store)
+
+
+def test_a_narrower_key_range_is_named_as_the_reason_for_a_missing_base(site: Site) -> None:
+    assert site.back_up("wide", 3).code == 0
+    done = site.back_up("narrow", 6, "--start-ts", at(3), "--end-key", b"m".hex())
+    assert done.code == 8
+    assert "is missing; wide ends at --start-ts, but has another key range" in done.stderr
 
 
 def test_prune_keeps_the_newest_backup_of_each_table_filter(tmp_path: Path) -> None:
