@@ -189,6 +189,12 @@ class OnlineCluster(Struct, frozen=True):
             return True
         return (outage := self.outage()) is not None and outage.regions == outage.total
 
+    def has_unnoticed_stop(self) -> bool:
+        """Return whether a store does not answer, although PD still reports it as running."""
+        from bkctl.clients.pd_http.store_states import describe_stores
+
+        return bool(describe_stores(self.pd, self.tls, ["Up"]))
+
     def answers(self) -> bool:
         """Return whether PD answers."""
         from bkctl.clients.pd_http.store_states import fetch_store_states

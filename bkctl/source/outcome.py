@@ -5,6 +5,7 @@ A backup's report and the doctor's prediction of it are both made from this.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -72,13 +73,17 @@ def outcome_of(reading: Reading, read: ReadPlan, result: RunResult) -> ScanOutco
     )
 
 
+def _settled_ts(reading: Reading) -> int:
+    cluster = reading.request.cluster
+    return 0 if cluster is None or cluster.settled is None else cluster.settled.ts
+
+
 def _ends_in_future(reading: Reading, result: RunResult) -> bool:
     """Return whether running stores can still commit before the end, by every clock at hand."""
-    end_ts, cluster = reading.scope.end_ts, reading.request.cluster
-    settled_ts = 0 if cluster is None or cluster.settled is None else cluster.settled.ts
+    end_ts = reading.scope.end_ts
     return (
         not reading.scope.has_plain_keys
-        and max(settled_ts, result.newest_ts) < end_ts < MAX_TS
+        and max(_settled_ts(reading), result.newest_ts) < end_ts < MAX_TS
         and is_in_future(end_ts, reading.start_time)
         and any(source.is_live for source in reading.stores.sources)
     )
@@ -86,7 +91,10 @@ def _ends_in_future(reading: Reading, result: RunResult) -> bool:
 
 def end_after_later_commits(reading: Reading, result: RunResult) -> int:
     """Return an end timestamp that includes the commits which a slow clock has left out, or 0."""
-    newest, clock = result.newest_ts, compose(int(reading.start_time * 1000) + 1)
+    # If the end is PD's time, later commits can be those of stores that stopped during this run.
+    is_by_pd = reading.scope.end_ts == _settled_ts(reading)
+    now = time.time() if is_by_pd else reading.start_time
+    newest, clock = result.newest_ts, compose(int(now * 1000) + 1)
     is_stopped = not any(source.is_live for source in reading.stores.sources)
     is_ahead = is_stopped and max(clock, reading.scope.end_ts) < newest < MAX_TS - IN_FLIGHT
     # A transaction with async commit can have left only locks, and be a little later still.

@@ -2,10 +2,13 @@
 
 import re
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from bkctl.codec.tso import compose
+from bkctl.source.outcome import later_commit_notes
+from bkctl.source.results import RunResult
 from examples.tikv_store import TikvStore
 from tests.source.replicas.clusters import make_cluster
 from tests.support.console import bkctl
@@ -48,3 +51,20 @@ def test_only_an_end_by_the_clock_counts_as_incomplete(tmp_path):
     assert bkctl(*backup, tmp_path / "exact", "--end-ts", now).code == 0
     done = bkctl(*backup, tmp_path / "round", "--part", "--end-ts", "-5m", "--json")
     assert (done.code, "commits up to" in str(done.document["notes"])) == (8, True), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("is_by_pd", "commit_seconds", "is_blamed"),
+    [(True, -30, False), (True, 200, True), (False, -30, True)],
+)
+def test_commits_during_a_run_that_ends_at_pds_time_do_not_blame_the_clock(
+    is_by_pd, commit_seconds, is_blamed
+):
+    now = int(time.time())
+    reading = Mock(start_time=now - 60)
+    reading.stores.sources = [Mock(is_live=False)]
+    reading.scope.end_ts = reading.request.cluster.settled.ts = compose((now - 61) * 1000)
+    if not is_by_pd:
+        reading.request.cluster = None
+    result = RunResult(newest_ts=compose((now + commit_seconds) * 1000))
+    assert bool(later_commit_notes(reading, result)) == is_blamed

@@ -16,6 +16,8 @@ from bkctl.clients.pd_http import pd_server
 from bkctl.errors import ClusterError
 from bkctl.source import gc_hold, locks
 from bkctl.source.plan import pd_safe_point
+from bkctl.source.plan.open_stores import open_request
+from bkctl.source.scan.retry import by_cause
 from bkctl.store.open_store import Source, SourceOptions
 from tests.support.console import bkctl
 from tests.support.fake_cluster import cluster as fake
@@ -92,6 +94,26 @@ def site(tmp_path, monkeypatch):
 def test_the_stopped_stores_decide_the_locks(site, step, has_pd):
     site.stop_before(step)
     done = site.backup(*site.with_pd * has_pd)
+    assert done.code == 0, done.stderr
+    assert "read from the stopped stores" in done.stderr
+    assert site.lacking() == []
+
+
+def test_pd_gets_time_to_notice_stores_that_stop_before_their_snapshots(site, monkeypatch):
+    def stop_unnoticed(*args):
+        site.stop(with_pd=False)
+        for store in site.cluster.state.stores.values():
+            store.state_name = "Up"
+        return open_request(*args)
+
+    def notice(*_):
+        for store in site.cluster.state.stores.values():
+            store.state_name = "Disconnected"
+
+    monkeypatch.setattr("bkctl.source.stores.open_request", stop_unnoticed)
+    monkeypatch.setattr(by_cause, "pause_for", notice)
+    monkeypatch.setattr(locks.AskCluster, "__call__", lambda *_: pytest.fail("no store can answer"))
+    done = site.backup(*site.with_pd)
     assert done.code == 0, done.stderr
     assert "read from the stopped stores" in done.stderr
     assert site.lacking() == []

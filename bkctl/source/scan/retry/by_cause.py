@@ -185,7 +185,7 @@ class _LockWait:
         return result
 
     def _read_stopped(self, locked: list[RangeFailure], gate: RetryGate) -> RunResult:
-        """Read the ranges from all stores, if those have stopped since their snapshots."""
+        """Read the ranges from all stores, if the cluster is now known to be stopped."""
         if self._has_read_stopped or not self._has_cluster_stopped(locked, gate):
             return RunResult(failures=locked, cancelled=self._rescan.context.is_cancelled())
         self._has_read_stopped = True
@@ -197,13 +197,17 @@ class _LockWait:
         reading, context = self._rescan.reading, self._rescan.context
         request, timeout = reading.request, self._timeout or Timeout(0)
         was_running = any(source.is_live for source in reading.stores.sources)
-        if not (was_running and (request.resolve_locks or request.resolves_if_stopped)):
+        if not (request.resolve_locks or request.resolves_if_stopped):
             return False
         deadline = timeout.clock() + _RESTART_SECONDS
         while not (gate.is_any_running(locked) or context.is_cancelled()):
-            if request.cluster is None or request.cluster.is_stopped():
+            if request.cluster is None:
+                return was_running
+            # Stopped snapshots are of copies, or of stores that stopped too recently for PD.
+            is_pd_behind = was_running or request.cluster.has_unnoticed_stop()
+            if request.cluster.is_stopped():
                 return True
-            if timeout.clock() >= deadline:
+            if not is_pd_behind or timeout.clock() >= deadline:
                 break
             pause_for(_PD_POLL_SECONDS, timeout, context.is_cancelled)
         return False
