@@ -30,7 +30,7 @@ def describe_absent_stores(
     subject = f"store {names} was" if len(absent) == 1 else f"stores {names} were"
     return (
         f"{subject} not read, so the backup uses only the replicas on the other stores; include "
-        "every store that still works",
+        "every store that still works, unless `bkctl doctor` has left it out",
     )
 
 
