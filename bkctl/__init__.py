@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__version__ = "0.25.0"
+__version__ = "0.26.0"
 
 
 def build_commit() -> str:

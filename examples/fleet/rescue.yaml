@@ -24,7 +24,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: bkctl
-      image: registry.example.com/bkctl:0.25.0
+      image: registry.example.com/bkctl:0.26.0
       command: [sleep, infinity]
       workingDir: /work
       env:

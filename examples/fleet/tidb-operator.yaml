@@ -48,7 +48,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.25.0
+              image: registry.example.com/bkctl:0.26.0
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -109,7 +109,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.25.0
+              image: registry.example.com/bkctl:0.26.0
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:
@@ -170,7 +170,7 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.25.0
+              image: registry.example.com/bkctl:0.26.0
               command: [bkctl, backup, --part, --incremental, --full-every=7d, --warnings-only]
               args: [--db=/var/lib/tikv, "--storage=s3://backups", "--pd=basic-pd:2379", --work-dir=/work, --jobs=2]
               envFrom:

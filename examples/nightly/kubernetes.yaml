@@ -72,7 +72,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: bkctl
-              image: registry.example.com/bkctl:0.25.0
+              image: registry.example.com/bkctl:0.26.0
               command: ["/usr/local/bin/bkctl-nightly.sh"]
               env:
                 - name: BKCTL_CONFIG
