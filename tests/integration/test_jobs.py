@@ -170,7 +170,7 @@ def test_the_next_night_refreshes_staging_with_an_account(user, staging):
     summary = run_healthy(user, command(user, "restore .*--replace", staging))
     with staging.sql() as sql:
         # The old tables are kept, because staging began as a restore of production.
-        sql.run(re.search("DROP TABLE .*", summary)[0])
+        sql.run(re.search("DROP DATABASE .*", summary)[0])
         sql.assert_restored(truth)
         assert sql.run("SHOW GRANTS FOR app") == grants
     with SqlClient(SqlServer.at(staging.tidb, "app", _PASSWORD)) as app:
