@@ -327,7 +327,12 @@ class _Handler(BaseHTTPRequestHandler):
             if self.proxy.checks and (refusal := request.refusal):
                 self._send(refusal)
             else:
-                self._send(self.proxy.forward(_damaged(request, at)))
+                answer = self.proxy.forward(_damaged(request, at))
+                if "partNumber=" in request.target:
+                    # moto returns the client's checksum of a part unchecked, which S3 never does.
+                    kept = {n: e for n, e in answer.headers.items() if "checksum" not in n.lower()}
+                    answer = Answer(answer.status, kept, answer.body)
+                self._send(answer)
         else:
             self._answer_or_break(self.proxy.forward(request), request, fault)
 
