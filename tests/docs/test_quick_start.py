@@ -30,7 +30,8 @@ _ACTIVATE = ". .venv/bin/activate\n"
 
 def is_excerpt(shown: str, output: str) -> bool:
     """Return whether `output` has the lines `shown`, in which `[...]` stands for any text."""
-    shown, output = (_DURATION_AND_SPEED.sub("", each) for each in (shown, output))
+    # The padding of a table's columns depends on the terminal's width.
+    shown, output = (re.sub("  +", "  ", _DURATION_AND_SPEED.sub("", e)) for e in (shown, output))
     pattern = ".*".join(map(re.escape, shown.split("[...]")))
     return re.search(f"^{pattern}", output, re.M | re.S) is not None
 
