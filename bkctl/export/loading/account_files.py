@@ -81,7 +81,7 @@ lines() {
       start = "account \047" substr(own[1], 1, at - 1) "\047@\047"
       host = substr(label, length(start) + 1)
       if (index(label, start) != 1 || host == substr(own[1], at + 1) "\047") return 0
-      if (host == "localhost\047" && own[2] ~ /^(127\.0\.0\.1|::1)$/) return 1
+      if (host == "localhost\047" && own[2] ~ /^(127\..*|::1)$/) return 1
       # A netmask is not checked, and a pattern only up to its first wildcard.
       at = match(host "%", /[%_\\]/)
       return index(host, "/") || substr(own[2] "\047", 1, at - 1) == substr(host, 1, at - 1)

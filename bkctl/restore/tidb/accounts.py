@@ -115,7 +115,8 @@ def _read_live(sql: RestoreSession) -> dict[AccountName, Account]:
 
 def _admits(account: AccountName, client: AccountName) -> bool:
     """Return whether TiDB may choose an account for a client's login. A netmask is not checked."""
-    hosts = [client.host, *["localhost"] * (client.host in ("127.0.0.1", "::1"))]
+    is_loopback = client.host == "::1" or client.host.startswith("127.")
+    hosts = [client.host, *["localhost"] * is_loopback]
     is_near = "/" in account.host or any(is_like(account.host, each) for each in hosts)
     return account.user == client.user and is_near
 
