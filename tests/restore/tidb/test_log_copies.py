@@ -63,6 +63,15 @@ def test_the_log_gets_the_files_before_the_table_gets_its_name(site, log):
     assert modes == {0o644, 0o777}
 
 
+def test_a_key_range_that_is_copied_in_several_pieces_is_complete(site, log, monkeypatch):
+    monkeypatch.setattr("bkctl.restore.tidb.loading.rewrite_worker._WORKING_BYTES", 1024)
+    monkeypatch.setattr("bkctl.restore.into_log.record._HELD_BYTES", 2048)
+    log.assert_has_orders(site.restore())
+    (record,) = log.records()
+    ranges = [each.name.rsplit("_", 3)[0] for each in record.files if each.cf == "write"]
+    assert len(ranges) > 2 * len(set(ranges))
+
+
 def test_a_base_backup_that_lacks_a_file_is_older_than_its_copy(site, log, monkeypatch):
     load_all, bases = Loader.load_all, []
 
