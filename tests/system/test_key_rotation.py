@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import copy
+import errno
 import json
+import os
 import shutil
 
 import pytest
@@ -169,3 +171,24 @@ def test_two_keys_in_one_file_are_explained(site, tmp_path, method, digits):
     done = site.run("scan", "mon", "--crypter.method", method, "--crypter.key-file", file)
     assert (done.code, "2 encryption keys; put each into its own file" in done.stderr) == (2, True)
     assert "1" * digits not in done.stderr
+
+
+def test_status_fails_if_the_key_file_is_missing(site, tmp_path):
+    missing = "--crypter.method", "aes256-ctr", "--crypter.key-file", tmp_path / "lost.key"
+    done = site.run("status", "--json", *missing)
+    assert (done.code, done.document["status"]) == (5, "wrong_key")
+    assert "docs/security.md#a-lost-key" in done.stderr
+    assert site.run("status").code == 0
+
+
+def test_status_accepts_a_key_file_that_this_user_may_not_read(site, monkeypatch):
+    closed, stat = site.key_folder / "closed" / "new.key", os.stat
+
+    def denied(path, **options):
+        if path == closed:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", denied)
+    done = site.run("status", "--crypter.method", "aes256-ctr", "--crypter.key-file", closed)
+    assert (done.code, "continuing without an encryption key" in done.stderr) == (0, True)

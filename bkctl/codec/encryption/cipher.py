@@ -291,7 +291,7 @@ def _read_key_file(path: Path, where: str, warn: Callable[[str], None]) -> str:
     except OSError as e:
         raise UsageError(
             f"{where}: cannot be read ({e.strerror}); check the path and the permissions of this "
-            "key file"
+            "key file. If the key is lost, see docs/security.md#a-lost-key"
         ) from None
     try:
         text = decode_text(content)

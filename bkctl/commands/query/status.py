@@ -46,9 +46,9 @@ Example:
 Exit codes: 0 the newest backups can be restored; 1 failure; 2 invalid option, or
 the newest backup or the log has a format that is too new;
 5 the newest backup of a chain or the log is corrupt, is incomplete or has an
-open finding, the key is wrong, or latest is ambiguous; 9 there is no backup, one
-is not known to be within --max-age, or the log has stopped or continues no
-backup; 129/130/143 interrupted.
+open finding, the key is wrong or its file is missing, or latest is ambiguous;
+9 there is no backup, one is not known to be within --max-age, or the log has
+stopped or continues no backup; 129/130/143 interrupted.
 """
 _EXIT_CODES = {
     "damaged": 5,
@@ -87,7 +87,8 @@ def status(
     cipher, log_health = encryption.optional_cipher(), None
     with backups.open(cipher) as storage:
         catalog, now = read_catalog(storage, trusts_cache=True), time.time()
-        request = StatusRequest(now, limit, backups.store_id, cipher, backups.spec().is_archive)
+        is_archive, is_key_missing = backups.spec().is_archive, encryption.has_missing_file()
+        request = StatusRequest(now, limit, backups.store_id, cipher, is_archive, is_key_missing)
         chains = assess_chains(storage, catalog, request)
         if log_backup.log_url is not None:
             log_health = _assess_log(storage, log_backup, chains, backups, cipher)

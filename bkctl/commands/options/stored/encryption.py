@@ -75,6 +75,17 @@ class Encryption(OptionGroup, frozen=True):
         cipher = make_cipher(method, key, key_file, warn)
         return cipher and with_other_keys(cipher, files[1:], warn)
 
+    def has_missing_file(self) -> bool:
+        """Return whether a key file does not exist, as opposed to being closed to this user."""
+        for path in self.crypter_key_file or ():
+            try:
+                path.stat()
+            except FileNotFoundError:
+                return True
+            except OSError:
+                continue  # `optional_cipher` warns of it.
+        return False
+
     def optional_cipher(self) -> Cipher | None:
         """Return the backup encryption cipher, or None if no usable key is configured.
 

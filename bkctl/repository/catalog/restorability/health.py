@@ -54,7 +54,7 @@ class Condition(StrEnum):
     DAMAGED = "damaged"
     """The newest backup cannot be restored."""
     WRONG_KEY = "wrong_key"
-    """The key does not decrypt the backup that `latest` means."""
+    """The key is missing, or does not decrypt the backup that `latest` means."""
     INCOMPLETE = "incomplete"
     """The newest backup, or the end of the log, lacks keys or writes."""
     INCONSISTENT = "inconsistent"
@@ -175,6 +175,7 @@ class StatusRequest(Struct, frozen=True):
 
     `now` is in Unix seconds, and `max_age` is the age in seconds above which a series is stale.
     `is_archive` means that the data files are written to an archive storage class on purpose.
+    `is_key_missing` means that there is no `cipher` because a key file does not exist.
     """
 
     now: float
@@ -182,6 +183,7 @@ class StatusRequest(Struct, frozen=True):
     store_id: int | None = None
     cipher: Cipher | None = None
     is_archive: bool = False
+    is_key_missing: bool = False
 
 
 def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) -> list[ChainHealth]:
@@ -228,7 +230,7 @@ def assess_chains(storage: Storage, catalog: Catalog, request: StatusRequest) ->
         if best is not None and staleness and _is_on_schedule(best, running, request):
             staleness = ""
         # Another job may use another key, so only the chain of `latest` must fit this one.
-        has_key = request.cipher is not None
+        has_key = request.cipher is not None or request.is_key_missing
         key_refusal = checks.key_refusal(chain, request.cipher) if has_key and not found else ""
         forgery, plaintext = checks.plaintext(chain, request.cipher)
         incompleteness = _incompleteness(backups, newest, request.now)
