@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from bkctl.repository.backup_dir.directory import BackupDir
+from bkctl.repository.backup_dir.stored_backup import StoredBackup
 from bkctl.source.worker.main import JobRun
 from tests.support.backup_schedule import LONG, Nights
 from tests.support.console import bkctl
@@ -28,8 +28,8 @@ def files_of_jobs(monkeypatch):
 
     def without_metadata(self):
         with monkeypatch.context() as patch:
-            patch.delattr(BackupDir, "load_meta")
-            patch.delattr(BackupDir, "read_report")
+            patch.delattr(StoredBackup, "load_meta")
+            patch.delattr(StoredBackup, "read_report")
             run(self)
 
     monkeypatch.setattr("bkctl.repository.catalog.cache._MIN_METADATA_BYTES", 0)
