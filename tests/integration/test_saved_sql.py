@@ -42,7 +42,7 @@ ALWAYS = (
         *(QUERY.format("t", hint, "'it''s'", 3) for hint in ("", "/*+ use_index(t, k) */ "))
     ),
     "CREATE GLOBAL BINDING FOR SELECT * FROM parts WHERE a = ? "
-    "USING SELECT /*+ max_execution_time(9) */ * FROM parts WHERE a = ?",
+    "USING SELECT /*+ max_execution_time(90000) */ * FROM parts WHERE a = ?",
     "SET BINDING DISABLED FOR SELECT * FROM parts WHERE a = 1",
 )
 SINCE_8_5 = (
@@ -51,7 +51,7 @@ SINCE_8_5 = (
     "EXEC_ELAPSED='90s' PROCESSED_KEYS=5 RU=7 ACTION=SWITCH_GROUP(plain) WATCH=PLAN DURATION='1h')",
     "CREATE RESOURCE GROUP killed RU_PER_SEC=5 QUERY_LIMIT=(RU=1 ACTION=KILL WATCH=EXACT)",
     "ALTER TABLE parts AFFINITY='partition'",
-    "CREATE GLOBAL BINDING USING SELECT /*+ max_execution_time(8) */ 1 FROM *.parts",
+    "CREATE GLOBAL BINDING USING SELECT /*+ max_execution_time(80000) */ 1 FROM *.parts",
 )
 
 
@@ -101,7 +101,7 @@ def test_the_file_restores_the_settings_under_new_names(release, tmp_path):
             sql.rows(create_statement(each.table, quoted(*each.new_name)))
         command = client, "--no-defaults", "-h127.0.0.1", f"-P{address.split(':')[1]}", "-uroot"
         done = subprocess.run(command, input=script.encode(), capture_output=True, check=False)
-        assert (done.returncode, done.stderr) == (0, b""), script
+        assert (done.returncode, done.stderr) == (0, b""), done.stderr.decode()
         assert state(sql, NEW, "u") == expected
         sql.rows(f"USE {quoted(NEW)}")
         plan = sql.rows(f"EXPLAIN {QUERY.format('u', '', 5, 1)}")
